@@ -204,13 +204,14 @@ impl Layer for Shards {
     fn after_step(&mut self, cluster: &mut ShardedCluster) -> CheckResult {
         let view = cluster.world.view();
         let latest = cluster.world.system.txns.scripted.begun.iter().rev().take(2 * CLIENTS);
-        for (id, (.., txn)) in latest {
+        for (id, begun) in latest {
+            let txn = begun.txn_id;
             let participants =
                 view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.participant());
             let is_expired = false;
             let shards = participants.flat_map(|participant| participant.group().owned());
             let mut known: Vec<_> =
-                shards.map(|(_, owned)| owned.shard.attachment.status(*txn, is_expired)).collect();
+                shards.map(|(_, owned)| owned.shard.attachment.status(txn, is_expired)).collect();
             match cluster.outcome(*id) {
                 Some(Outcome::Committed(_)) => known.push(TxnStatus::Committed),
                 Some(Outcome::Aborted(_)) => known.push(TxnStatus::Aborted),

@@ -126,10 +126,12 @@ pub struct ShardedStore {
 
 impl ShardedStore {
     pub fn new(params: Params, plan: &FaultPlan) -> Self {
-        let group = |gid| {
+        let mut groups = BTreeMap::new();
+        for gid in (0..=params.groups).map(Gid) {
             let protocol = CheckedPaxos::boxed(&params.group);
-            (Gid(gid), ReplicaGroup::new(&params.group, params.members(Gid(gid)), protocol))
-        };
+            groups.insert(gid, ReplicaGroup::new(&params.group, params.members(gid), protocol));
+        }
+
         let mut store = Self {
             probes: CodeProbes::default(),
             rng: Rng::new(plan.seed).fork(0xC1_1E_48),
@@ -150,7 +152,7 @@ impl ShardedStore {
             is_unchecked: false,
             #[cfg(feature = "full")]
             measurement: None,
-            groups: (0..=params.groups).map(group).collect(),
+            groups,
             replicas: BTreeMap::new(),
             migration_checker: Default::default(),
             maps: BTreeMap::new(),
@@ -166,6 +168,7 @@ impl ShardedStore {
             next_change: Time::ZERO,
             params,
         };
+
         store.add_admin();
         for _ in 0..store.params.workload.clients {
             let client = store.add_random_client();
@@ -176,11 +179,12 @@ impl ShardedStore {
         store
     }
 
-    /// Returns the extensions of the layers that this store has.
+    /// Returns the extensions of the layers that this store has. `shardkv` is layer 0 and has none.
     fn extensions(&self) -> &'static [&'static dyn Extension] {
         &EXTENSIONS[..self.params.layer as usize]
     }
 
+    /// Calls `callback` after `delay`.
     fn schedule(
         &mut self,
         io: &mut Io,
@@ -206,6 +210,11 @@ impl ShardedStore {
         self.groups[&gid].members.clone()
     }
 
+    /// Returns the storage and the checkers of the group to which `node` belongs.
+    fn group_mut(&mut self, node: NodeId) -> &mut ReplicaGroup {
+        self.groups.get_mut(&gid_of(node)).expect("a known group")
+    }
+
     /// Returns the size of a replica's newest snapshot.
     pub fn snapshot_bytes(&self, node: NodeId) -> u64 {
         let newest = self.groups[&gid_of(node)].snapshots.newest(node);
@@ -215,31 +224,70 @@ impl ShardedStore {
     /// Rebuilds a node from its snapshot and durable records.
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
-        let empty = if gid != Gid::NONE {
-            Machine::new_group(self.params.layer, gid, &self.params.limits)
-        } else {
+        let empty = if gid == Gid::NONE {
             let master = ShardMaster::new(self.params.scheme, self.params.shards);
             Machine::Master(Box::new(Sessions::new(master)))
+        } else {
+            Machine::new_group(self.params.layer, gid, &self.params.limits)
         };
         self.groups[&gid].recover(node, seed, records, empty)
+    }
+
+    /// Starts the random clients of all layers, and the work that repeats throughout the run.
+    fn start(&mut self, io: &mut Io) {
+        for stream in self.workload.random_clients.clone() {
+            self.schedule_within(io, Duration::from_millis(50), move |store, io| {
+                store.begin_operation(io, stream);
+            });
+        }
+        for extension in self.extensions() {
+            extension.start(self, io);
+        }
+
+        self.poll(io);
+        self.measure_space(io);
+    }
+
+    /// Hits the probes for what `core` has found unfinished when it replaced another leader.
+    fn probe_new_leader(&mut self, gid: Gid, core: &Node) {
+        if self.migration_checker.is_receiving(gid) {
+            self.probes.hit("leader replaced while receiving a shard");
+        }
+        if self.migration_checker.is_sending(gid) {
+            self.probes.hit("leader replaced while sending a shard");
+        }
+        for extension in self.extensions() {
+            extension.on_new_leader(self, core);
+        }
     }
 
     /// Checks the migration invariants at a group's replica, or records a shardmaster's new
     /// configurations.
     fn check_migration(&mut self, node: NodeId, core: &Node) -> CheckResult {
-        let gid = gid_of(node);
-        let upto = core.applied();
         let Some(machine) = core.machine::<Machine>() else { return Ok(()) };
-        if let Some(master) = machine.master() {
-            let first_new = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
-            let new = (first_new..=master.latest().num.0).map(shardkv::ConfigNum);
-            self.maps.extend(new.filter_map(|num| Some((num, master.map(num)?.clone()))));
-            return Ok(());
+        match machine {
+            Machine::Master(master) => {
+                self.record_new_maps(master.service());
+                Ok(())
+            }
+            Machine::Group(_, group) => {
+                let gid = gid_of(node);
+                self.migration_checker.check_transfers(gid, group.transfers())?;
+
+                let map = self.maps.get(&group.map().num);
+                self.migration_checker.check(gid, core.applied(), &**group, map, &mut self.probes)
+            }
         }
-        let Some(group) = machine.group() else { return Ok(()) };
-        self.migration_checker.check_transfers(gid, group.transfers())?;
-        let map = self.maps.get(&group.map().num);
-        self.migration_checker.check(gid, upto, group, map, &mut self.probes)
+    }
+
+    /// Records the configurations that `master` is the first replica to have created.
+    fn record_new_maps(&mut self, master: &ShardMaster) {
+        let first_new = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
+        for num in (first_new..=master.latest().num.0).map(shardkv::ConfigNum) {
+            if let Some(map) = master.map(num) {
+                self.maps.insert(num, map.clone());
+            }
+        }
     }
 }
 
@@ -247,17 +295,18 @@ impl SystemUnderTest for ShardedStore {
     type Core = Node;
 
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
-        let gid = gid_of(node);
         self.hosts.on_start(node, &mut self.probes);
         self.leaders.remove(&node);
+
         let core = self.recover_node(node, seed, records);
         if let Some(group) = core.machine().and_then(Machine::group)
             && group.owned().any(|(_, owned)| !owned.phase.is_serving() && !owned.table.is_empty())
         {
             self.probes.hit("snapshot restored with a partially received shard");
         }
-        self.groups.get_mut(&gid_of(node)).expect("a known group").on_start(node, &core);
-        if gid != Gid::NONE {
+
+        self.group_mut(node).on_start(node, &core);
+        if gid_of(node) != Gid::NONE {
             self.start_background_tasks(node);
         }
         core
@@ -277,38 +326,23 @@ impl SystemUnderTest for ShardedStore {
 
     fn describe(&self, _: NodeId, core: &Node) -> String {
         let status = Consensus::status(core.consensus());
-        let group = core.machine().and_then(Machine::group).map(|group| {
-            let owned: Vec<String> = group
-                .owned()
-                .map(|(shard, owned)| format!("{} {:?}", shard.0, owned.phase))
-                .collect();
-            let retired: Vec<String> = group
-                .retired()
-                .map(|(shard, config, retired)| {
-                    format!("{} at {} to {:?}", shard.0, config.0, retired.to)
-                })
-                .collect();
-            format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
-        });
-        let newest = core
-            .machine::<Machine>()
-            .and_then(Machine::master)
-            .map(|master| format!("; {}", master.latest().num));
         let applied = core.applied().0;
-        let details = group.or(newest).unwrap_or_default();
+        let details = core.machine().map(describe_machine).unwrap_or_default();
         format!("{} in term {}, applied {applied}{details}", status.role, status.term)
     }
 
     fn pending_work(&self, _: Time) -> Vec<String> {
         let mut pending = self.workload.describe_pending();
-        pending.extend(self.extensions().iter().flat_map(|it| it.pending_work(self)));
+        for extension in self.extensions() {
+            pending.extend(extension.pending_work(self));
+        }
         pending
     }
 
     fn on_output(&mut self, node: NodeId, output: Output, io: &mut Io) {
         if let Output::Notification(notification) = &output {
-            for it in self.extensions() {
-                it.on_notification(self, node, notification);
+            for extension in self.extensions() {
+                extension.on_notification(self, node, notification);
             }
             self.run_processes(io);
         }
@@ -317,6 +351,7 @@ impl SystemUnderTest for ShardedStore {
         {
             background.members = paxosrsm::Members::new(membership, addresses);
         }
+
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.on_output(node, output, &self.hosts, &mut self.probes, io);
     }
@@ -326,28 +361,18 @@ impl SystemUnderTest for ShardedStore {
     }
 
     fn on_timer(&mut self, token: u64, io: &mut Io) {
-        // The simulator fires timer 0 once, when the run starts.
         if token == 0 {
-            for stream in self.workload.random_clients.clone() {
-                self.schedule_within(io, Duration::from_millis(50), move |store, io| {
-                    store.begin_operation(io, stream);
-                });
-            }
-            for it in self.extensions() {
-                it.start(self, io);
-            }
-            self.poll(io);
-            self.measure_space(io);
-            return self.run_processes(io);
-        }
-        match self.timers.pending.remove(&token) {
-            Some(callback) => callback(self, io, ()),
-            None => {
-                for group in self.groups.values_mut() {
-                    group.on_timer::<Machine>(token, &self.hosts, &mut self.probes, io);
-                }
+            // The simulator fires timer 0 once, when the run starts.
+            self.start(io);
+        } else if let Some(callback) = self.timers.pending.remove(&token) {
+            callback(self, io, ());
+        } else {
+            // The timer belongs to the snapshot worker of one group. The other groups ignore it.
+            for group in self.groups.values_mut() {
+                group.on_timer::<Machine>(token, &self.hosts, &mut self.probes, io);
             }
         }
+
         self.run_processes(io);
     }
 
@@ -355,6 +380,7 @@ impl SystemUnderTest for ShardedStore {
         self.hosts.down.insert(node);
         self.memory.replicas.remove(&node);
         if let Some(background) = self.replicas.remove(&node) {
+            // The requests that the background tasks have already sent still arrive.
             self.kill_client(background.client, |_| false);
         }
     }
@@ -374,6 +400,8 @@ impl SystemUnderTest for ShardedStore {
 
     fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Node>) -> CheckResult {
         let Some(core) = view.core(node) else { return Ok(()) };
+
+        // The background tasks ask who leads, so even an unchecked run must track the leaders.
         let is_leader = core.consensus().is_leader();
         if is_leader {
             self.leaders.insert(node);
@@ -383,35 +411,55 @@ impl SystemUnderTest for ShardedStore {
         if self.is_unchecked {
             return Ok(());
         }
+
         let gid = gid_of(node);
         let group = self.groups.get_mut(&gid).expect("a known group");
         let deposed = group.check(node, view, &mut self.probes)?;
         if is_leader && deposed.is_some_and(|old| old != node) {
-            if self.migration_checker.is_receiving(gid) {
-                self.probes.hit("leader replaced while receiving a shard");
-            }
-            if self.migration_checker.is_sending(gid) {
-                self.probes.hit("leader replaced while sending a shard");
-            }
-            for it in self.extensions() {
-                it.on_new_leader(self, core);
-            }
+            self.probe_new_leader(gid, core);
         }
+
         self.check_migration(node, core)?;
         self.check_memory(node, core)?;
-        self.extensions().iter().try_for_each(|it| it.check(self, node, core))
+        for extension in self.extensions() {
+            extension.check(self, node, core)?;
+        }
+        Ok(())
     }
 
     fn check_quiescent(&self, view: &ClusterView<'_, Node>) -> CheckResult {
         self.workload.check_quiescent()?;
+
         let must_join = self.params.change_interval.is_some() && !self.absent_groups().is_empty();
         if must_join || !self.admins.iter().all(Admin::is_idle) {
             return Err("configurations are still being changed".into());
         }
         invariants::check_quiescent(view, self.maps.values().next_back())?;
-        self.groups.values().try_for_each(|group| group.check_quiescent::<Machine>(view))?;
-        self.extensions().iter().try_for_each(|it| it.check_quiescent(self, view))
+
+        for group in self.groups.values() {
+            group.check_quiescent::<Machine>(view)?;
+        }
+        for extension in self.extensions() {
+            extension.check_quiescent(self, view)?;
+        }
+        Ok(())
     }
+}
+
+/// Describes the configuration of a replica, and in a group also its shards.
+fn describe_machine(machine: &Machine) -> String {
+    let group = match machine {
+        Machine::Master(master) => return format!("; {}", master.service().latest().num),
+        Machine::Group(_, group) => group,
+    };
+
+    let owned: Vec<String> =
+        group.owned().map(|(shard, owned)| format!("{} {:?}", shard.0, owned.phase)).collect();
+    let retired: Vec<String> = group
+        .retired()
+        .map(|(shard, retired)| format!("{} at {} to {:?}", shard.0, retired.config.0, retired.to))
+        .collect();
+    format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
 }
 
 impl StoreParams for Params {

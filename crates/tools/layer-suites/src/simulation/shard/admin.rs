@@ -36,8 +36,8 @@ impl Admin {
 impl ShardedStore {
     /// Adds an administrator. The first one also makes the random changes.
     pub fn add_admin(&mut self) -> usize {
-        let clerk = Some(Clerk::new(self.params.members(Gid::NONE), self.rng.next_u64(), 0));
-        self.admins.push(Admin { clerk, queue: VecDeque::new(), last_reply: None });
+        let clerk = Clerk::new(self.params.members(Gid::NONE), self.rng.next_u64(), 0);
+        self.admins.push(Admin { clerk: Some(clerk), queue: VecDeque::new(), last_reply: None });
         self.admins.len() - 1
     }
 
@@ -48,22 +48,32 @@ impl ShardedStore {
         {
             self.admins[0].queue.push_back(AdminRequest::Command(Command::Change(change)));
         }
+
         // Scripts depend on every reply, so they retry much longer than random runs.
         let factor = if self.params.change_interval.is_some() { 1 } else { 20 };
         let deadline = io.now.plus(SHARDMASTER_TIMEOUT * factor);
         for index in 0..self.admins.len() {
-            let Admin { clerk, queue, .. } = &mut self.admins[index];
-            let Some(mut clerk) = clerk.take_if(|_| !queue.is_empty()) else { continue };
-            let first = match queue.pop_front().expect("a queued request") {
-                AdminRequest::Command(command) => clerk.submit(&command),
-                AdminRequest::Query(query) => clerk.query(query.to_bytes()),
-            };
-            let callback: Callback<_> = Box::new(move |store, _, (clerk, last_reply)| {
-                store.admins[index].clerk = Some(clerk);
-                store.admins[index].last_reply = last_reply;
-            });
-            self.retry(io, None, (first, clerk), deadline, callback);
+            self.send_next_admin_request(io, index, deadline);
         }
+    }
+
+    /// Sends the next request of an administrator, unless it has none or still waits for a reply.
+    fn send_next_admin_request(&mut self, io: &mut Io, index: usize, deadline: Time) {
+        let admin = &mut self.admins[index];
+        if admin.queue.is_empty() {
+            return;
+        }
+        let Some(mut clerk) = admin.clerk.take() else { return };
+
+        let first = match admin.queue.pop_front().expect("a queued request") {
+            AdminRequest::Command(command) => clerk.submit(&command),
+            AdminRequest::Query(query) => clerk.query(query.to_bytes()),
+        };
+        let callback: Callback<_> = Box::new(move |store, _, (clerk, last_reply)| {
+            store.admins[index].clerk = Some(clerk);
+            store.admins[index].last_reply = last_reply;
+        });
+        self.retry(io, None, first, clerk, deadline, callback);
     }
 
     /// Returns the groups that are not in the latest configuration.
@@ -80,22 +90,27 @@ impl ShardedStore {
         let params = &self.params;
         let interval = params.change_interval?;
         let absent = self.absent_groups();
-        if now >= self.fault_phase_end || params.has_fixed_groups && !absent.is_empty() {
-            return (!absent.is_empty()).then(|| self.join_present(&absent));
+
+        let is_fault_phase = now < self.fault_phase_end;
+        if !absent.is_empty() && (params.has_fixed_groups || !is_fault_phase) {
+            return Some(self.join_present(&absent));
         }
-        if now < self.next_change {
+        if !is_fault_phase || now < self.next_change {
             return None;
         }
         self.next_change = now.plus(self.rng.between(Duration::ZERO, interval * 2));
+
+        // A random group gets a shard, joins or leaves.
         let gid = Gid(1 + self.rng.below(params.groups.into()) as u32);
         let has_joined_group = absent.len() < params.groups as usize;
-        Some(if has_joined_group && (params.has_fixed_groups || self.rng.chance(500)) {
-            Change::Move(ShardId(self.rng.below(params.shards.into()) as u16), gid)
+        if has_joined_group && (params.has_fixed_groups || self.rng.chance(500)) {
+            let shard = ShardId(self.rng.below(params.shards.into()) as u16);
+            Some(Change::Move(shard, gid))
         } else if absent.contains(&gid) {
-            self.join_present(&[gid])
+            Some(self.join_present(&[gid]))
         } else {
-            Change::Leave { gids: [gid].into(), allow_empty: true }
-        })
+            Some(Change::Leave { gids: [gid].into(), allow_empty: true })
+        }
     }
 
     /// Returns the change that adds these groups with their present replicas.

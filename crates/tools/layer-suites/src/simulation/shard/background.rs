@@ -37,9 +37,10 @@ impl ShardedStore {
     pub fn poll(&mut self, io: &mut Io) {
         self.run_admins(io);
         self.measure_new_replicas(io);
-        for it in self.extensions() {
-            it.poll(self, io);
+        for extension in self.extensions() {
+            extension.poll(self, io);
         }
+
         // The clock stops after the fault phase, so that the store can reach quiescence.
         if io.now >= self.next_tick && io.now < self.fault_phase_end {
             self.next_tick = io.now.plus(self.params.limits.shardkv.id_lifetime / LIFETIME_TICKS);
@@ -49,6 +50,7 @@ impl ShardedStore {
                 }
             }
         }
+
         self.schedule(io, POLL_INTERVAL, Self::poll);
     }
 
@@ -68,12 +70,13 @@ impl ShardedStore {
     pub(super) fn start_background_tasks(&mut self, node: NodeId) {
         let client = self.add_client(Some(node));
         self.replicas.insert(node, Background { client, members: Members::default() });
+
         let state = &self.clients[client];
         let replica = Arc::clone(&state.process);
         let context = ReplicaContext::new(gid_of(node), state.shardkv.clone(), replica);
         state.process.spawn(context.clone().run_migrator());
-        for it in self.extensions() {
-            it.on_replica_start(self, node, &context);
+        for extension in self.extensions() {
+            extension.on_replica_start(self, node, &context);
         }
     }
 }
@@ -82,11 +85,15 @@ impl LocalReplica for Process {
     fn leadership(&self) -> BoxFuture<'_, Option<Members>> {
         let node = self.node.expect("the process runs on a node");
         self.with(move |store, _| {
-            store.leaders.contains(&node).then(|| store.replicas[&node].members.clone())
+            if !store.leaders.contains(&node) {
+                return None;
+            }
+            Some(store.replicas[&node].members.clone())
         })
     }
 
     fn call(&self, request: ClientRequest, timeout: Duration) -> BoxFuture<'_, Option<Bytes>> {
-        self.call(Some(Vec::from_iter(self.node)), request, timeout).map(Result::ok).boxed()
+        let node = self.node.expect("the process runs on a node");
+        self.call(Some(vec![node]), request, timeout).map(Result::ok).boxed()
     }
 }

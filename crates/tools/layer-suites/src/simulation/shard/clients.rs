@@ -45,7 +45,7 @@ impl ShardedStore {
         if self.rng.chance(self.params.expiring_client_rate) {
             limits.id_lifetime = Limits::DEFAULT.id_lifetime;
         }
-        let lag = Duration::from_secs(self.rng.chance(100).into());
+        let lag = if self.rng.chance(100) { Duration::from_secs(1) } else { Duration::ZERO };
         self.add_client_with(None, limits, self.params.epoch.saturating_sub(lag))
     }
 
@@ -88,13 +88,16 @@ impl ShardedStore {
         let state = &mut self.clients[client];
         state.is_dead = true;
         state.futures.clear();
+
         state.sent.retain(|request_id| self.pending.callbacks.contains_key(request_id));
-        let unanswered = state.sent.iter().enumerate();
-        unanswered
-            .filter(|(index, request_id)| {
-                is_lost(*index) && self.pending.in_transit.remove(*request_id)
-            })
-            .count()
+        let mut dropped = 0;
+        for (index, request_id) in state.sent.iter().enumerate() {
+            // A request that has already arrived cannot be dropped.
+            if is_lost(index) && self.pending.in_transit.remove(request_id) {
+                dropped += 1;
+            }
+        }
+        dropped
     }
 
     /// Adds a stream of sequential operations to `client`. The history records each stream as a
@@ -109,6 +112,7 @@ impl ShardedStore {
         let Some(action) = self.workload.begin(stream, io.now, &mut io.rng) else { return };
         let index = self.stream_clients[stream];
         let mut client = self.clients[index].shardkv.clone();
+
         // An impatient caller either sets a timeout, or drops the future.
         let is_impatient =
             io.now < self.fault_phase_end && io.rng.chance(self.params.workload.abandon_rate);
@@ -122,10 +126,16 @@ impl ShardedStore {
                 Some(operation.await)
             }
         };
+
         self.spawn(index, operation, move |store, io, result| {
-            store.probes.add("client gave up", result.is_none().into());
-            let result = result.unwrap_or(Ok((Completion::Unknown, None)));
-            let result = result.unwrap_or_else(|error| (store.completion_of(&error), None));
+            let result = match result {
+                Some(Ok(result)) => result,
+                Some(Err(error)) => (store.completion_of(&error), None),
+                None => {
+                    store.probes.hit("client gave up");
+                    (Completion::Unknown, None)
+                }
+            };
             store.workload.history.end(stream, io.now.0, result);
             store.schedule_within(io, store.params.workload.max_think_time, move |store, io| {
                 store.begin_operation(io, stream);
@@ -155,8 +165,10 @@ pub(super) async fn run_plain(
     client: &shardkv::Client,
     action: Invocation,
 ) -> Result<OperationResult, Error> {
-    Ok(match action {
-        Invocation::Get { key } => get_result(client.get(key.into()).await?),
-        _ => write_result(&action, client.write(to_command(action.clone())).await?),
-    })
+    if let Invocation::Get { key } = action {
+        let found = client.get(key.into()).await?;
+        return Ok(get_result(found));
+    }
+    let response = client.write(to_command(action.clone())).await?;
+    Ok(write_result(&action, response))
 }

@@ -55,11 +55,14 @@ impl Extension for Datastore {
             return;
         }
         store.tell_time(io);
+
+        // Two watchers, and one client each for listings, deadlines and backups.
         store.data_model.running = 5;
         store.start_watcher(KeyRange::default());
         store.schedule_within(io, Duration::from_secs(1), |store, _| {
             store.start_watcher(KeyRange::prefix("l"));
         });
+
         let lister = store.add_client(None);
         let leaser = store.add_client(None);
         store.list_repeatedly(io, lister);
@@ -75,10 +78,13 @@ impl Extension for Datastore {
     }
 
     fn check(&self, store: &mut ShardedStore, node: NodeId, core: &Node) -> CheckResult {
-        match core.machine::<Machine>().and_then(|machine| machine.downcast::<Store>()) {
-            Some(state) if state.is_paused() => store.check_pause(node, state),
-            _ => Ok(()),
+        if let Some(machine) = core.machine::<Machine>()
+            && let Some(state) = machine.downcast::<Store>()
+            && state.is_paused()
+        {
+            store.check_pause(node, state)?;
         }
+        Ok(())
     }
 
     /// Checks that all clients have finished, all leases have expired, and the mirrors are complete.
@@ -86,22 +92,25 @@ impl Extension for Datastore {
         if store.data_model.running > 0 {
             return Err("a listing, a backup or a lease is still pending".into());
         }
-        let groups = view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.group());
-        let entries = groups
+
+        let stored: Entries = view
+            .cores()
+            .filter_map(|(_, core)| core.machine::<Machine>()?.group())
             .flat_map(|group| group.owned())
-            .flat_map(|(_, owned)| owned.table.iter_from(&[]));
-        let stored = Entries::from_iter(entries);
-        match stored.keys().find(|key| key.starts_with(b"lease")) {
-            Some(key) => Err(format!("expiry: {key:?} has not expired")),
-            None => watchers::check(&store.data_model.watchers, &stored),
+            .flat_map(|(_, owned)| owned.table.iter_from(&[]))
+            .collect();
+        if let Some(key) = stored.keys().find(|key| key.starts_with(b"lease")) {
+            return Err(format!("expiry: {key:?} has not expired"));
         }
+        watchers::check(&store.data_model.watchers, &stored)
     }
 }
 
 impl ShardedStore {
     /// Tells each running replica of a group the time. The third one's clock is an hour ahead.
     fn tell_time(&mut self, io: &mut Io) {
-        for node in self.replicas.keys().copied().collect::<Vec<_>>() {
+        let nodes: Vec<NodeId> = self.replicas.keys().copied().collect();
+        for node in nodes {
             let error = Duration::from_secs(if node.0 % 10 == 3 { 3600 } else { 0 });
             let reading = self.params.epoch + io.now.since(Time::ZERO) + error;
             self.tell(io, node, message::Request::WallClock(reading));
@@ -126,13 +135,15 @@ impl ShardedStore {
     /// Creates, renews or extends one or two leases in a transaction.
     fn set_deadlines(&mut self, io: &mut Io, client: usize) {
         let mut ops = Vec::new();
-        for _ in 0..=io.rng.below(2) {
+        let lease_count = 1 + io.rng.below(2);
+        for _ in 0..lease_count {
             let key = Bytes::from(format!("lease {}", io.rng.below(LEASES)));
-            let write = [Op::Put("a".into()), Op::Append("b".into()), Op::Get];
-            ops.push((key.clone(), write[io.rng.below(3) as usize].clone()));
+            let choices = [Op::Put("a".into()), Op::Append("b".into()), Op::Get];
+            ops.push((key.clone(), choices[io.rng.below(3) as usize].clone()));
             let ttl = io.rng.between(Duration::from_millis(5), Duration::from_millis(400));
             ops.push((key, Op::Expire(Expiry::In(ttl))));
         }
+
         let caller = self.clients[client].txn2pc.clone();
         let txn = async move { caller.txn(MiniTransaction { compares: vec![], ops }).await };
         self.spawn(client, txn, move |store, io, _| {
@@ -140,6 +151,7 @@ impl ShardedStore {
         });
     }
 
+    /// Lists the transactions' lists in small pages, and enters what it finds into their history.
     fn list_repeatedly(&mut self, io: &mut Io, client: usize) {
         let began = io.now;
         let limit = 1 + io.rng.below(6) as usize;
@@ -177,7 +189,8 @@ async fn list(client: Client, mut scan: Scan) -> Entries {
     loop {
         let page = client.scan(scan.clone()).await.expect("listing: a page");
         for (key, entry) in page.entries {
-            assert!(listed.keys().next_back() < Some(&key), "listing: {key:?} is out of order");
+            let is_in_order = listed.keys().next_back().is_none_or(|last| *last < key);
+            assert!(is_in_order, "listing: {key:?} is out of order");
             listed.insert(key, entry);
         }
         let Some(next) = page.next else { return listed };

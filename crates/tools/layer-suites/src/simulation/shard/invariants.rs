@@ -32,7 +32,7 @@ use table::Version;
 
 use super::{
     Node, ShardedStore,
-    node::{AnyGroup, AnyShard, Installed, Machine, Transfers},
+    node::{AnyGroup, AnyShard, Frozen, Installed, Machine, Retired, Transfers},
 };
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -80,40 +80,32 @@ impl MigrationChecker {
         }
         let before = std::mem::take(before);
         let after = group_shards(upto, group);
-        let has_skipped = after.config != before.config && after.config != before.config.next();
-        // A rejoining group may skip configurations. `check_single_owner` detects if that loses
-        // data.
-        let has_rejoined =
-            group.map().since(gid) == Some(after.config) && before.serving.is_empty();
-        if has_skipped && !has_rejoined && before.upto > Slot(0) {
-            return Err(format!(
-                "configuration order: {gid} went from {} to {}",
-                before.config, after.config
-            ));
-        }
+
+        check_config_order(gid, &before, &after, group.map())?;
         for shard in after.serving.difference(&before.serving) {
             // The last owner of an unassigned shard serves it again while it hands the shard over
             // to the next owner.
             if !before.unassigned.contains(shard) {
-                self.check_new_owner((gid, *shard), group, map, probes)?;
+                self.check_new_owner(gid, *shard, group, map, probes)?;
             }
         }
-        for shard in before.serving.difference(&after.serving) {
-            let assignment = group.map().assignment(*shard).unwrap_or_default();
-            // The shard may have moved away and be migrating back.
-            if assignment.gid == gid && !after.incoming.contains(shard) {
-                return Err(format!(
-                    "continuous service: {gid} stopped serving {shard}, which it still owns"
-                ));
-            }
-        }
-        for (.., retired) in group.retired() {
+        check_continuous_service(gid, &before, &after, group.map())?;
+
+        for (_, retired) in group.retired() {
             if retired.is_dropped {
                 probes.hit("migrated shard dropped");
             } else if retired.to == Gid::NONE {
                 probes.hit("frozen shard had no new owner");
             }
         }
+
+        self.check_versions(gid, group)?;
+        self.groups.insert(gid, after);
+        self.check_single_owner()
+    }
+
+    /// Checks that the clock of each shard that `group` serves has not gone back.
+    fn check_versions(&mut self, gid: Gid, group: &dyn AnyGroup) -> CheckResult {
         for (shard, owned) in group.owned().filter(|(_, owned)| owned.phase.is_serving()) {
             let version = self.versions.entry(shard).or_default();
             if owned.table.last_version() < *version {
@@ -121,28 +113,31 @@ impl MigrationChecker {
             }
             *version = owned.table.last_version();
         }
-        self.groups.insert(gid, after);
-        self.check_single_owner()
+        Ok(())
     }
 
     /// Checks that each shard that this replica installed equals the one that its previous owner
     /// froze, except for what only expired clients needed.
     pub(crate) fn check_transfers(&mut self, gid: Gid, transfers: &Transfers) -> CheckResult {
-        for (shard, config, frozen) in &transfers.frozen {
-            self.frozen.entry((*shard, *config)).or_insert_with(|| frozen.boxed());
+        for Frozen { shard, config, state } in &transfers.frozen {
+            self.frozen.entry((*shard, *config)).or_insert_with(|| state.boxed());
         }
+
         for Installed { shard, config, state, expired, is_compared } in &transfers.installed {
             // The freeze may not have been observed yet.
-            if let Some(frozen) = self.frozen.get(&(*shard, *config))
-                && !is_compared.replace(true)
-            {
-                let [old, new] = [frozen, state].map(|copy| copy.debug_dump(*expired));
-                if new != old {
-                    let difference = simulator::text_difference(&new, &old);
-                    return Err(format!(
-                        "exact transfer: {shard} changed on its way to {gid}\n{difference}"
-                    ));
-                }
+            let Some(frozen) = self.frozen.get(&(*shard, *config)) else { continue };
+            if is_compared.get() {
+                continue;
+            }
+            is_compared.set(true);
+
+            let old = frozen.debug_dump(*expired);
+            let new = state.debug_dump(*expired);
+            if new != old {
+                let difference = simulator::text_difference(&new, &old);
+                return Err(format!(
+                    "exact transfer: {shard} changed on its way to {gid}\n{difference}"
+                ));
             }
         }
         Ok(())
@@ -151,7 +146,8 @@ impl MigrationChecker {
     /// Checks a group that has just started serving a shard.
     fn check_new_owner(
         &mut self,
-        (gid, shard): (Gid, ShardId),
+        gid: Gid,
+        shard: ShardId,
         group: &dyn AnyGroup,
         map: Option<&ShardMap>,
         probes: &mut CodeProbes,
@@ -174,8 +170,9 @@ impl MigrationChecker {
                 "assigned owner: {gid} created {shard} empty, although it was served before"
             ));
         }
+
         let owners = self.owners.entry(shard).or_default();
-        if owners.iter().rev().skip(1).any(|old| *old == gid) && owners.last() != Some(&gid) {
+        if owners.contains(&gid) && owners.last() != Some(&gid) {
             probes.hit("shard returned to an earlier owner");
         }
         owners.push(gid);
@@ -195,10 +192,11 @@ impl MigrationChecker {
             }
             stored.extend(shards.serving.iter().chain(&shards.retired));
         }
-        match self.ever_served.iter().find(|shard| !stored.contains(shard)) {
-            Some(shard) => Err(format!("no lost shards: no group stores {shard}")),
-            None => Ok(()),
+
+        if let Some(shard) = self.ever_served.difference(&stored).next() {
+            return Err(format!("no lost shards: no group stores {shard}"));
         }
+        Ok(())
     }
 
     /// Returns whether the most advanced replica of this group serves `shard`.
@@ -214,14 +212,51 @@ impl MigrationChecker {
 
     /// Returns whether a shard is migrating away from this group.
     pub(crate) fn is_sending(&self, gid: Gid) -> bool {
-        let mut others = self.groups.iter().filter(|(other, _)| **other != gid);
-        let own = self.groups.get(&gid);
-        others.any(|(_, shards)| {
-            shards.incoming.iter().any(|shard| {
-                own.is_some_and(|own| own.serving.contains(shard) || own.retired.contains(shard))
-            })
-        })
+        let Some(own) = self.groups.get(&gid) else { return false };
+        self.groups
+            .iter()
+            .filter(|(other, _)| **other != gid)
+            .flat_map(|(_, shards)| &shards.incoming)
+            .any(|shard| own.serving.contains(shard) || own.retired.contains(shard))
     }
+}
+
+/// Checks that a group has skipped no configuration on its way to `map`.
+fn check_config_order(
+    gid: Gid,
+    before: &GroupShards,
+    after: &GroupShards,
+    map: &ShardMap,
+) -> CheckResult {
+    let has_skipped = after.config != before.config && after.config != before.config.next();
+    // A rejoining group may skip configurations. `check_single_owner` detects if that loses data.
+    let has_rejoined = map.since(gid) == Some(after.config) && before.serving.is_empty();
+    if has_skipped && !has_rejoined && before.upto > Slot(0) {
+        return Err(format!(
+            "configuration order: {gid} went from {} to {}",
+            before.config, after.config
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that a group has stopped serving only shards that move.
+fn check_continuous_service(
+    gid: Gid,
+    before: &GroupShards,
+    after: &GroupShards,
+    map: &ShardMap,
+) -> CheckResult {
+    for shard in before.serving.difference(&after.serving) {
+        let assignment = map.assignment(*shard).unwrap_or_default();
+        // The shard may have moved away and be migrating back.
+        if assignment.gid == gid && !after.incoming.contains(shard) {
+            return Err(format!(
+                "continuous service: {gid} stopped serving {shard}, which it still owns"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn group_shards(upto: Slot, group: &dyn AnyGroup) -> GroupShards {
@@ -232,9 +267,11 @@ fn group_shards(upto: Slot, group: &dyn AnyGroup) -> GroupShards {
             _ => shards.serving.insert(shard),
         };
     }
-    for (shard, _, retired) in group.retired().filter(|(_, _, retired)| !retired.is_dropped) {
+    for (shard, retired) in group.retired().filter(|(_, retired)| !retired.is_dropped) {
         shards.retired.insert(shard);
-        shards.unassigned.extend((retired.to == Gid::NONE).then_some(shard));
+        if retired.to == Gid::NONE {
+            shards.unassigned.insert(shard);
+        }
     }
     shards
 }
@@ -244,8 +281,9 @@ pub(super) fn check_quiescent(
     view: &ClusterView<'_, Node>,
     newest: Option<&ShardMap>,
 ) -> CheckResult {
+    let Some(newest) = newest else { return Ok(()) };
     for group in view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.group()) {
-        newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
+        check_migrations_done(group, newest)?;
     }
     Ok(())
 }
@@ -257,12 +295,14 @@ fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult
     if map.num != newest.num && newest.groups.contains_key(&gid) {
         return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
     }
+
     if let Some((shard, owned)) = group.owned().find(|(_, owned)| *owned.phase != Phase::Serving) {
         return Err(format!("{gid} has {shard} {:?}", owned.phase));
     }
-    if let Some((shard, config, _)) = group.retired().next() {
+    if let Some((shard, Retired { config, .. })) = group.retired().next() {
         return Err(format!("{gid} has not dropped {shard}, which it lost in {config}"));
     }
+
     // The last map of a group that has left may list shards that skipped it.
     let serving = group.owned().count();
     let assigned = newest.shards_of(gid).count();
@@ -287,12 +327,13 @@ pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
     operations.retain(|op| op.key().is_none_or(|key| !store.shared_keys.contains(key)));
     assert_appended_once(&operations, &|key| Some(final_value(world, key)));
     assert_linearizable(&operations);
+
     let mut probes = store.probes.clone();
     for group in world.view().cores().filter_map(|(_, core)| core.machine::<Machine>()?.group()) {
         probes.add("retry answered after a move", group.transfers().retries_after_migration);
     }
-    for it in store.extensions() {
-        it.verify(world, &mut probes);
+    for extension in store.extensions() {
+        extension.verify(world, &mut probes);
     }
     probes
 }

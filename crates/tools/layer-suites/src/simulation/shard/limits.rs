@@ -16,11 +16,13 @@ impl StoreLimits {
         size(&mut self.shardkv.max_records, 1, rng);
         size(&mut self.shardkv.max_chunk_bytes, 256, rng);
         size(&mut self.shardkv.max_waiting_calls, 2, rng);
+
         // Each layer has its own stream, so that a seed draws the same values without the higher layers.
         #[cfg(feature = "txn2pc")]
         shrink_txn2pc(&mut self.txn2pc, &mut rng.fork(1), short_rate);
         #[cfg(feature = "datastore")]
         shorten(&mut self.datastore.first_pause, 2, &mut rng.fork(2), 900);
+
         shorten(&mut self.shardkv.master_timeout, 100, rng, short_rate);
         shorten(&mut self.shardkv.migrator_timeout, 100, rng, short_rate);
         shorten(&mut self.shardkv.close_interval, 20, &mut rng.fork(3), 500);
@@ -74,7 +76,10 @@ impl ShardedStore {
 
     /// Hits the probes of the limits that show in requests. The clients report the other limits.
     pub(super) fn probe_limits(&mut self, request: &ClientRequest) {
-        match request.is_command.then(|| Command::decode(&request.bytes)).flatten() {
+        if !request.is_command {
+            return;
+        }
+        match Command::decode(&request.bytes) {
             Some(Command::Close(_)) => self.probes.hit("client closed its requests"),
             Some(Command::Migrator(MigratorCommand::Install { chunk, .. }))
                 if !chunk.is_caught_up && chunk.next != TransferCursor::End =>

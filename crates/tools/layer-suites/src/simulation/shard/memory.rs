@@ -95,24 +95,31 @@ impl ShardedStore {
     fn tell_space(&mut self, io: &mut Io, node: NodeId) {
         let full_disks = self.params.full_disks.as_ref();
         let is_disk_full = full_disks
-            .is_some_and(|(gid, period)| *gid == gid_of(node) && period.contains(&io.now));
+            .is_some_and(|full| full.gid == gid_of(node) && full.period.contains(&io.now));
         let disk = if is_disk_full { 0 } else { UNLIMITED_BYTES };
 
-        let limit = self.params.memory.as_ref().filter(|memory| io.now < memory.until);
-        let memory = self.memory.replicas.get_mut(&node).and_then(|measured| {
+        let mut memory = None;
+        if let Some(measured) = self.memory.replicas.get_mut(&node) {
             measured.is_told = true;
-            Some(measured.within(limit?))
-        });
+            if let Some(params) = &self.params.memory
+                && io.now < params.until
+            {
+                memory = Some(measured.within(params));
+            }
+        }
+
         self.tell(io, node, Request::Headroom(disk, memory));
     }
 
     /// Measures the state of a replica after an event, and checks the invariants.
     pub(super) fn check_memory(&mut self, node: NodeId, core: &Node) -> CheckResult {
         let now = self.now();
-        let Some(params) = self.params.memory.as_ref().filter(|_| gid_of(node) != Gid::NONE) else {
+        if gid_of(node) == Gid::NONE {
             return Ok(());
-        };
+        }
+        let Some(params) = &self.params.memory else { return Ok(()) };
         let Some(machine) = core.machine::<Machine>() else { return Ok(()) };
+
         let measured = self.memory.replicas.entry(node).or_default();
         if measured.applied == core.applied() {
             return Ok(());
@@ -140,13 +147,13 @@ impl ShardedStore {
             }
         }
 
-        match params.heap_meter {
-            Some(meter) if measured.next_heap_check <= core.applied() => {
-                measured.next_heap_check = Slot(core.applied().0 + ENTRIES_PER_HEAP_CHECK);
-                check_restart(node, machine, meter)
-            }
-            _ => Ok(()),
+        if let Some(meter) = params.heap_meter
+            && measured.next_heap_check <= core.applied()
+        {
+            measured.next_heap_check = Slot(core.applied().0 + ENTRIES_PER_HEAP_CHECK);
+            check_restart(node, machine, meter)?;
         }
+        Ok(())
     }
 }
 

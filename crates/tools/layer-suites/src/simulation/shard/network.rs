@@ -27,7 +27,8 @@ const STRAGGLER_EXPONENTS: u64 = 14;
 const MIN_STRAGGLER_LATENCY: Duration = Duration::from_micros(300);
 
 /// The usual range of one-way latency.
-const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
+const MIN_LATENCY: Duration = Duration::from_micros(50);
+const MAX_LATENCY: Duration = Duration::from_micros(300);
 
 /// The requests that await a reply, by request id.
 #[derive(Default)]
@@ -44,6 +45,17 @@ impl PendingRequests {
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
+    }
+
+    /// Records a request that has just been sent, and returns its id.
+    fn add(&mut self, from: Option<NodeId>, callback: Callback<AttemptResult>) -> u64 {
+        let request_id = self.next_id();
+        self.callbacks.insert(request_id, callback);
+        self.in_transit.insert(request_id);
+        if let Some(node) = from {
+            self.senders.insert(request_id, node);
+        }
+        request_id
     }
 }
 
@@ -62,7 +74,16 @@ impl ShardedStore {
             let latency = MIN_STRAGGLER_LATENCY * (1 << io.rng.below(STRAGGLER_EXPONENTS));
             return latency.min(self.fault_phase_end.since(io.now));
         }
-        io.rng.between(LATENCY.0, LATENCY.1)
+        io.rng.between(MIN_LATENCY, MAX_LATENCY)
+    }
+
+    /// Returns the time from now after which the sender of `attempt` stops waiting for a reply.
+    fn attempt_timeout(&self, attempt: &Attempt) -> Duration {
+        let mut timeout = attempt.delay + self.params.workload.timeout;
+        for extension in self.extensions() {
+            timeout = extension.timeout(&attempt.request, timeout);
+        }
+        timeout
     }
 
     /// Sends one attempt from a node, or from a client if `from` is `None`. Returns its request id.
@@ -73,70 +94,77 @@ impl ShardedStore {
         attempt: Attempt,
         callback: Callback<AttemptResult>,
     ) -> u64 {
-        let request_id = self.pending.next_id();
-        self.pending.callbacks.insert(request_id, callback);
+        let request_id = self.pending.add(from, callback);
         self.probe_limits(&attempt.request);
-        self.pending.in_transit.insert(request_id);
-        self.pending.senders.extend(from.map(|node| (request_id, node)));
-        let mut timeout = attempt.delay + self.params.workload.timeout;
-        for extension in self.extensions() {
-            timeout = extension.timeout(&attempt.request, timeout);
-        }
+
+        // Only the first result of an attempt counts, so an earlier reply overrides this timeout.
+        let timeout = self.attempt_timeout(&attempt);
         self.complete(io, timeout, request_id, AttemptResult::NoReply);
+
+        // A connection delivers a command at most once, and clients rely on that. So the duplicate
+        // of a command arises as it does in reality: the connection breaks, and the client sends
+        // again what is still on its way.
+        let is_command = attempt.request.is_command;
         let is_duplicated =
             io.now < self.fault_phase_end && io.rng.chance(self.link_profile.duplication);
-        // A connection delivers a command at most once, and clients rely on that. So its duplicate arises
-        // as it does in reality: the connection breaks, and the client sends again what is still on its way.
-        let is_broken = is_duplicated && attempt.request.is_command;
-        if is_broken {
-            self.complete(io, attempt.delay + LATENCY.0, request_id, AttemptResult::NoReply);
+        if is_duplicated && is_command {
+            self.complete(io, attempt.delay + MIN_LATENCY, request_id, AttemptResult::NoReply);
         }
-        for copy in 0..=u8::from(is_duplicated && !is_broken) {
+
+        // The request arrives unless `kill_client` has dropped it meanwhile.
+        let delay = attempt.delay + self.random_latency(io);
+        let original = attempt.clone();
+        self.schedule(io, delay, move |store, io| {
+            if store.pending.in_transit.remove(&request_id) {
+                store.deliver(io, from, original, request_id);
+            }
+        });
+
+        // The duplicate of a query is a second copy, with a latency of its own.
+        if is_duplicated && !is_command {
             let delay = attempt.delay + self.random_latency(io);
-            let attempt = attempt.clone();
-            self.schedule(io, delay, move |store, io| {
-                if copy > 0 || store.pending.in_transit.remove(&request_id) {
-                    store.deliver(io, from, attempt, request_id);
-                }
-            });
+            self.schedule(io, delay, move |store, io| store.deliver(io, from, attempt, request_id));
         }
         request_id
     }
 
-    fn deliver(
-        &mut self,
-        io: &mut Io,
-        from: Option<NodeId>,
-        Attempt { to, request, .. }: Attempt,
-        request_id: u64,
-    ) {
+    /// Hands a request to its receiver, unless the request is lost or the receiver is down.
+    fn deliver(&mut self, io: &mut Io, from: Option<NodeId>, attempt: Attempt, request_id: u64) {
+        let Attempt { to, request, .. } = attempt;
         let is_cut = from.is_some_and(|from| self.is_cut(from, to, io.now));
         if is_cut || io.rng.chance(self.params.workload.loss) {
             return;
         }
+
         if self.hosts.down.contains(&to) {
-            if self.silent_groups.contains(&gid_of(to)) {
-                return;
+            // The machine of a crashed node refuses the connection, unless it is down too.
+            if !self.silent_groups.contains(&gid_of(to)) {
+                self.complete(io, MAX_LATENCY, request_id, AttemptResult::Unreachable);
             }
-            return self.complete(io, LATENCY.1, request_id, AttemptResult::Unreachable);
+            return;
         }
+
         io.request(Duration::ZERO, to, request_id, Request::Client(request));
     }
 
+    /// Carries a replica's reply back to the sender of the request, unless the reply is lost.
     pub fn deliver_reply(
         &mut self,
         io: &mut Io,
         request_id: u64,
         reply: Reply<paxos::core::Reply>,
     ) {
+        if io.rng.chance(self.params.workload.loss) {
+            return;
+        }
+
         let result = match reply {
-            _ if io.rng.chance(self.params.workload.loss) => return,
             Reply::Done(done) => AttemptResult::Done(done.bytes, done.leader_hint),
             Reply::Error(error) => AttemptResult::Error(error),
             Reply::Members(members) => AttemptResult::Members(members),
             _ => return,
         };
-        let delay = io.rng.between(LATENCY.0, LATENCY.1);
+        let delay = io.rng.between(MIN_LATENCY, MAX_LATENCY);
         self.complete(io, delay, request_id, result);
     }
 
@@ -161,14 +189,15 @@ impl ShardedStore {
         &mut self,
         io: &mut Io,
         from: Option<NodeId>,
-        (attempt, mut clerk): (Attempt, Clerk),
+        attempt: Attempt,
+        mut clerk: Clerk,
         deadline: Time,
         callback: Callback<(Clerk, Option<Bytes>)>,
     ) {
         let on_result: Callback<AttemptResult> =
             Box::new(move |store, io, result| match clerk.on_result(result) {
                 NextStep::Retry(next) if io.now < deadline => {
-                    store.retry(io, from, (next, clerk), deadline, callback);
+                    store.retry(io, from, next, clerk, deadline, callback);
                 }
                 NextStep::Retry(_) => {
                     clerk.abandon();
@@ -186,7 +215,8 @@ impl ShardedStore {
     pub fn call(
         &mut self,
         io: &mut Io,
-        (from, to): (Option<NodeId>, Vec<NodeId>),
+        from: Option<NodeId>,
+        to: Vec<NodeId>,
         request: ClientRequest,
         timeout: Duration,
         callback: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
@@ -197,14 +227,10 @@ impl ShardedStore {
         } else {
             clerk.query(request.bytes)
         };
+
         let deadline = io.now.plus(timeout);
-        self.retry(
-            io,
-            from,
-            (first, clerk),
-            deadline,
-            Box::new(|store, io, result| callback(store, io, result.1)),
-        );
+        let on_end: Callback<_> = Box::new(|store, io, (_clerk, reply)| callback(store, io, reply));
+        self.retry(io, from, first, clerk, deadline, on_end);
     }
 
     /// Returns whether a link is cut. Replays the faults, since the simulator does not expose its
@@ -213,19 +239,24 @@ impl ShardedStore {
         if from == to || now >= self.fault_phase_end {
             return false;
         }
-        let mut cut = false;
+
+        let mut is_cut = false;
         for (_, fault) in self.hosts.faults.iter().take_while(|(at, _)| *at <= now) {
             match fault {
-                Fault::Heal => cut = false,
-                Fault::Reconnect(node) => cut &= *node != from && *node != to,
-                Fault::Cut(source, target) => cut |= (*source, *target) == (from, to),
-                Fault::Deaf(node) => cut |= *node == to,
-                Fault::Partition(groups) => {
-                    cut |= !groups.iter().any(|group| group.contains(&from) && group.contains(&to));
+                Fault::Heal => is_cut = false,
+                Fault::Reconnect(node) if *node == from || *node == to => is_cut = false,
+                Fault::Cut(source, target) if *source == from && *target == to => is_cut = true,
+                Fault::Deaf(node) if *node == to => is_cut = true,
+                Fault::Partition(sides) => {
+                    let are_together =
+                        sides.iter().any(|side| side.contains(&from) && side.contains(&to));
+                    if !are_together {
+                        is_cut = true;
+                    }
                 }
                 _ => {}
             }
         }
-        cut
+        is_cut
     }
 }

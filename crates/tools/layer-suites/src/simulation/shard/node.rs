@@ -16,7 +16,7 @@ use shardmaster::ShardMaster;
 
 use crate::{GroupMachine, Layer, StoreLimits};
 use group::Observed;
-pub use group::{AnyGroup, AnyShard, Installed, Owned, Retired, Transfers};
+pub use group::{AnyGroup, AnyShard, Frozen, Installed, Owned, Retired, Transfers};
 
 /// Creates the state machine of one layer, empty or from a snapshot.
 struct Factory {
@@ -141,8 +141,8 @@ impl StateMachine for Machine {
 
     /// Neither machine has a query with the same bytes as a stale read of the other.
     fn allows_stale_read(Raw(bytes): &Raw) -> bool {
-        Codec::decode(bytes).is_some_and(|it| Sessions::<ShardMaster>::allows_stale_read(&it))
-            || Codec::decode(bytes).is_some_and(|it| <shardkv::Group>::allows_stale_read(&it))
+        Codec::decode(bytes).is_some_and(|query| Sessions::<ShardMaster>::allows_stale_read(&query))
+            || Codec::decode(bytes).is_some_and(|query| <shardkv::Group>::allows_stale_read(&query))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {
@@ -161,10 +161,12 @@ impl StateMachine for Machine {
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        Some(match protocol::codec::read::<u8>(input)? {
-            MASTER_TAG => Self::Master(Box::new(Sessions::read_snapshot(input)?)),
-            layer => Self::Group(layer, (FACTORIES.get(usize::from(layer))?.read_snapshot)(input)?),
-        })
+        let tag = protocol::codec::read::<u8>(input)?;
+        if tag == MASTER_TAG {
+            return Some(Self::Master(Box::new(Sessions::read_snapshot(input)?)));
+        }
+        let factory = FACTORIES.get(usize::from(tag))?;
+        Some(Self::Group(tag, (factory.read_snapshot)(input)?))
     }
 }
 

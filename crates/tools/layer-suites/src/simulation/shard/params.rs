@@ -34,8 +34,7 @@ pub struct Params {
     pub limits: StoreLimits,
     /// The time since 1970 at which the run begins. If it is zero, the replicas are not told the time.
     pub epoch: Duration,
-    /// A group, and the period in which its replicas have no space.
-    pub full_disks: Option<(Gid, Range<Time>)>,
+    pub full_disks: Option<FullDisks>,
     pub memory: Option<MemoryParams>,
     pub outage: Option<Outage>,
     /// The share of clients that let their id expire instead of renewing it, per mille.
@@ -45,6 +44,13 @@ pub struct Params {
     pub txn_clients: usize,
     /// The share of transactions during which the client crashes, per mille.
     pub txn_crash_rate: u64,
+}
+
+/// A period in which the replicas of one group have no space.
+#[derive(Clone, Debug)]
+pub struct FullDisks {
+    pub gid: Gid,
+    pub period: Range<Time>,
 }
 
 /// A long period in which all replicas of some groups are down.
@@ -108,6 +114,7 @@ impl Params {
         params.streams_per_client = 2 + rng.below(3) as usize;
         params.workload.max_think_time = Duration::from_millis(30);
         params.limits.shrink(&mut rng, 1000);
+
         let groups = [&[1][..], &[1], &[0, 1], &[0, 1], &[0], &[1, 2]][rng.below(6) as usize];
         // The longest timeout that is not drawn is the 4 s after which a leader fences any transaction.
         let start =
@@ -115,6 +122,7 @@ impl Params {
         let period = start..start.plus(Duration::from_millis(4500));
         let is_silent = rng.chance(300);
         let is_only_fault = rng.chance(500);
+
         if is_only_fault {
             params.workload.loss = 0;
             params.expiring_client_rate = 0;
@@ -123,6 +131,7 @@ impl Params {
             // Calls that wait for locked keys delay the calls behind them.
             params.limits.shardkv.max_waiting_calls = shardkv::Limits::DEFAULT.max_waiting_calls;
         }
+
         let groups = groups.iter().copied().map(Gid).collect();
         Self { outage: Some(Outage { groups, period, is_silent, is_only_fault }), ..params }
     }
@@ -156,6 +165,7 @@ impl Params {
             self.limits.txn2pc.max_result_bytes = txn2pc::Limits::DEFAULT.max_result_bytes;
             self.txn_crash_rate = 300;
         }
+
         // These states are large, and the run must not spend its time on their snapshots and chunks.
         self.group.snapshot_bytes = self.group.snapshot_bytes.max(64 << 10);
         self.limits.shardkv.max_chunk_bytes = self.limits.shardkv.max_chunk_bytes.max(8 << 10);
@@ -170,15 +180,17 @@ impl Params {
         let mut params = Self::new(3, replicas, shards);
         params.workload = WorkloadParams::random(&mut rng, 8, 16);
         params.streams_per_client = 1 + rng.below(3) as usize;
+
         if rng.chance(500) {
             params.group.election_timeout = Some(Duration::from_millis(40 << rng.below(3)));
         }
         if rng.chance(600) {
             params.group.snapshot_bytes = 400 << rng.below(9);
-            // Zero in half of these runs.
+            // The second factor makes this zero in half of these runs.
             params.group.trailing_slots = rng.below(51) * rng.below(2);
         }
         params.group.max_write_time = Duration::from_millis(1 << rng.below(6));
+
         params.workload.max_think_time = Duration::from_millis(6 << rng.below(4));
         params.workload.timeout = Duration::from_millis(60 << rng.below(3));
         params.workload.abandon_rate = [0, 0, 100, 500][rng.below(4) as usize];
@@ -187,10 +199,12 @@ impl Params {
             params.limits.shardkv.id_lifetime = SHORT_ID_LIFETIME;
             params.expiring_client_rate = 500;
         }
+
         params.limits.shrink(&mut rng, 500);
         if rng.chance(200) {
             let start = Time::ZERO.plus(rng.between(Duration::ZERO, FAULT_PHASE / 2));
-            params.full_disks = Some((Gid(2), start..start.plus(FAULT_PHASE / 2)));
+            let period = start..start.plus(FAULT_PHASE / 2);
+            params.full_disks = Some(FullDisks { gid: Gid(2), period });
         }
         params
     }
@@ -222,12 +236,15 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
         0 => nodes.clone(),
         _ => params.members(Gid(rng.below(u64::from(params.groups) + 1) as u32)),
     };
-    let memory = params.memory.as_ref();
-    let fault_phase = memory.map_or(FAULT_PHASE, |memory| memory.until.since(Time::ZERO));
+    let fault_phase = match &params.memory {
+        Some(memory) => memory.until.since(Time::ZERO),
+        None => FAULT_PHASE,
+    };
     let mut plan = match &params.outage {
         Some(outage) => outage_plan(seed, params, outage, &targets),
         None => FaultPlan::random(seed, &targets, fault_phase),
     };
+
     for (_, fault) in &mut plan.faults {
         // A partition isolates every node that it does not list, so add the untargeted nodes.
         if let Fault::Partition(groups) = fault {
@@ -250,12 +267,14 @@ fn outage_plan(seed: u64, params: &Params, outage: &Outage, targets: &[NodeId]) 
     } else {
         FaultPlan::random(seed, targets, duration)
     };
+
     // A random restart must not end the outage.
     let nodes: Vec<_> = outage.groups.iter().flat_map(|gid| params.members(*gid)).collect();
     plan.faults.retain(|(at, fault)| {
-        !outage.period.contains(at)
-            || !matches!(fault, Fault::Restart(node) if nodes.contains(node))
+        let restarts_outage_node = matches!(fault, Fault::Restart(node) if nodes.contains(node));
+        !(restarts_outage_node && outage.period.contains(at))
     });
+
     for node in nodes {
         let fault = if outage.is_silent {
             Fault::Pause(node, end.since(start))

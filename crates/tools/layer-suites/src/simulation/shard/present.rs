@@ -24,7 +24,7 @@ use table::Table;
 
 use super::{
     Node, ShardedStore,
-    node::{AnyGroup, Machine, gid_of},
+    node::{AnyGroup, Machine, Owned, Retired, gid_of},
 };
 use crate::simulation::{
     kv::present::command_text,
@@ -37,6 +37,12 @@ use crate::simulation::{
 
 /// The maximum number of sessions, and of votes, that a shard shows.
 const MAX_SHOWN_RECORDS: usize = 2;
+
+/// The latest operation of a client.
+struct Activity {
+    text: String,
+    is_pending: bool,
+}
 
 /// Describes the messages and the state of one layer. For those of a higher one it returns nothing.
 #[allow(unused_variables, reason = "the defaults have nothing to say")]
@@ -69,8 +75,8 @@ trait LayerPresenter {
     /// See [`Service::add_waiter`].
     fn add_waiter(&self, view: &mut NodeView, bytes: &Bytes) {}
 
-    /// Returns the latest operation of `client`, and whether it is pending.
-    fn activity(&self, store: &ShardedStore, client: usize) -> Option<(String, bool)> {
+    /// Describes the latest operation of `client` in this layer.
+    fn activity(&self, store: &ShardedStore, client: usize) -> Option<Activity> {
         None
     }
 }
@@ -99,31 +105,37 @@ impl Service for ShardedStore {
     }
 
     fn sender(&self, request_id: u64, request: &ClientRequest) -> Option<String> {
+        if let Some(node) = self.pending.senders.get(&request_id) {
+            return Some(node.to_string());
+        }
         let has_sent = |client: usize| self.clients[client].sent.binary_search(&request_id).is_ok();
-        let client = || self.external_clients().position(has_sent).map(client_name);
-        let operator = || change_of(&request.bytes).map(|_| OPERATOR.to_owned());
-        self.pending
-            .senders
-            .get(&request_id)
-            .map(NodeId::to_string)
-            .or_else(client)
-            .or_else(operator)
+        if let Some(number) = self.external_clients().position(has_sent) {
+            return Some(client_name(number));
+        }
+        change_of(&request.bytes).map(|_| OPERATOR.to_owned())
     }
 
     fn clients(&self) -> Vec<ClientView> {
         let streams = client_views(self.workload(), operation_text);
-        let views = self.external_clients().enumerate().map(|(number, client)| {
-            let stream = self.stream_clients.iter().position(|owner| *owner == client);
-            let stream = stream.map(|stream| streams[stream].clone()).unwrap_or_default();
-            let higher = LAYERS.iter().find_map(|layer| layer.activity(self, client));
-            let (activity, is_busy) = match higher {
-                Some(higher) if stream.activity.is_empty() || higher.1 => higher,
-                _ => (stream.activity, stream.is_busy),
+        let mut views = Vec::new();
+        for (number, client) in self.external_clients().enumerate() {
+            let mut view = match self.stream_clients.iter().position(|owner| *owner == client) {
+                Some(stream) => streams[stream].clone(),
+                None => ClientView::default(),
             };
-            let is_down = self.clients[client].is_dead;
-            ClientView { name: client_name(number), activity, is_busy, is_down }
-        });
-        views.collect()
+            view.name = client_name(number);
+            view.is_down = self.clients[client].is_dead;
+
+            // A finished operation of a higher layer does not hide the client's plain operation.
+            if let Some(higher) = LAYERS.iter().find_map(|layer| layer.activity(self, client))
+                && (higher.is_pending || view.activity.is_empty())
+            {
+                view.activity = higher.text;
+                view.is_busy = higher.is_pending;
+            }
+            views.push(view);
+        }
+        views
     }
 
     fn view(machine: &Machine) -> NodeView {
@@ -155,25 +167,14 @@ impl Service for ShardedStore {
     }
 
     fn result(node: NodeId, request: &ClientRequest, result: &Bytes) -> Option<Label> {
-        Some(match (gid_of(node), request.is_command) {
-            (Gid::NONE, true) => match sessions::Response::decode(result)? {
-                sessions::Response::Done(shardmaster::Response::Changed(num)) => {
-                    Label::new(Tone::Yes, num.to_string())
-                }
-                sessions::Response::Done(shardmaster::Response::Refused(refusal)) => {
-                    Label::new(Tone::No, "refused").details(refusal.to_string())
-                }
-                _ => Label::new(Tone::Yes, "ok"),
-            },
-            (Gid::NONE, false) => match Codec::decode(result) {
-                Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {
-                    Label::new(Tone::Yes, map.num.to_string()).rule(rules::ASSIGN)
-                }
-                _ => Label::new(Tone::Yes, "a result"),
-            },
-            (_, true) => LAYERS.iter().find_map(|layer| layer.response(result))?,
-            (_, false) => LAYERS.iter().find_map(|layer| layer.query_result(result))?,
-        })
+        if gid_of(node) == Gid::NONE {
+            return master_result(request, result);
+        }
+        if request.is_command {
+            LAYERS.iter().find_map(|layer| layer.response(result))
+        } else {
+            LAYERS.iter().find_map(|layer| layer.query_result(result))
+        }
     }
 
     fn applied(&self, step: &Step<'_, Node>, _: Slot, bytes: &Bytes) -> Option<Effect> {
@@ -211,6 +212,7 @@ impl LayerPresenter for Shardkv {
     fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
         let group = step.core.machine::<Machine>()?.group()?;
         let serves = |shard| group.served_table(shard).is_some();
+
         let clause = match Command::decode(bytes)? {
             Command::Migrator(MigratorCommand::Reconfigure(map)) => format!("adopts {}", map.num),
             Command::Migrator(MigratorCommand::Freeze { shard, .. }) if !serves(shard) => {
@@ -240,7 +242,8 @@ impl LayerPresenter for Shardkv {
 fn write_effect(step: &Step<'_, Node>, write: &WriteRequest, label: &Label) -> Option<Effect> {
     let line = session_text(write.id);
     let seq = write.id.seq.0;
-    let has_record = |view: &NodeView| view.shards.iter().any(|it| it.sessions.contains(&line));
+    let has_record =
+        |view: &NodeView| view.shards.iter().any(|shard| shard.sessions.contains(&line));
     let clause = match (has_record(step.before), has_record(step.after)) {
         (false, true) => format!("applies “{}” as request {seq}", label.text),
         (true, _) if step.before.shards == step.after.shards => {
@@ -277,7 +280,7 @@ fn master_command(bytes: &Bytes) -> Option<Label> {
             Label::new(Tone::Request, format!("Move {shard} to {gid}"))
         }
         (Some(Change::Join(groups)), _) => {
-            let names: Vec<_> = groups.into_iter().map(|group| group.0.to_string()).collect();
+            let names: Vec<_> = groups.keys().map(Gid::to_string).collect();
             Label::new(Tone::Request, format!("Join {}", names.join(", ")))
         }
         (Some(change), _) => Label::new(Tone::Request, other(&format!("{change:?}")).text),
@@ -285,6 +288,28 @@ fn master_command(bytes: &Bytes) -> Option<Label> {
         _ => other("Register"),
     };
     Some(label.rule(rules::ASSIGN).details(format!("{command:?}")))
+}
+
+/// Labels the shardmaster's `result` of `request`.
+fn master_result(request: &ClientRequest, result: &Bytes) -> Option<Label> {
+    if !request.is_command {
+        return Some(match Codec::decode(result) {
+            Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {
+                Label::new(Tone::Yes, map.num.to_string()).rule(rules::ASSIGN)
+            }
+            _ => Label::new(Tone::Yes, "a result"),
+        });
+    }
+
+    Some(match sessions::Response::decode(result)? {
+        sessions::Response::Done(shardmaster::Response::Changed(num)) => {
+            Label::new(Tone::Yes, num.to_string())
+        }
+        sessions::Response::Done(shardmaster::Response::Refused(refusal)) => {
+            Label::new(Tone::No, "refused").details(refusal.to_string())
+        }
+        _ => Label::new(Tone::Yes, "ok"),
+    })
 }
 
 fn wrong_group() -> Label {
@@ -374,6 +399,7 @@ fn chunk_text(chunk: &TransferChunk) -> String {
         _ => None,
     }));
     parts.dedup();
+
     let name = if chunk.next == TransferCursor::End { "last chunk" } else { "chunk" };
     if parts.is_empty() { name.into() } else { format!("{name}: {}", parts.join(", ")) }
 }
@@ -384,25 +410,36 @@ fn master_effect(step: &Step<'_, Node>, master: &ShardMaster, bytes: &Bytes) -> 
     if step.before.state == step.after.state {
         return None;
     }
+
     if change_of(bytes).is_none() {
+        if !is_installed(master) {
+            return None;
+        }
         let clause = format!("learns that all groups have installed {}", map.num);
-        return is_installed(master).then(|| Effect::new(clause, rules::INSTALLED));
+        return Some(Effect::new(clause, rules::INSTALLED));
     }
+
     let previous = master.map(ConfigNum(map.num.0.checked_sub(1)?))?;
-    let moves = map.groups.keys().filter_map(|gid| {
+    let mut clause = format!("creates {}", map.num);
+    for gid in map.groups.keys() {
         let gained = map.shards_of(*gid).filter(|shard| previous.owner(*shard) != *gid);
-        Some(format!(" ({} to {gid})", shards_text(gained)?))
-    });
-    Some(Effect::new(format!("creates {}{}", map.num, String::from_iter(moves)), rules::ASSIGN))
+        if let Some(shards) = shards_text(gained) {
+            clause += &format!(" ({shards} to {gid})");
+        }
+    }
+    Some(Effect::new(clause, rules::ASSIGN))
 }
 
 fn is_installed(master: &ShardMaster) -> bool {
-    let overview = master.query(shardmaster::Query::Overview);
-    matches!(overview, shardmaster::QueryResult::Overview(it) if it.is_installed(it.map.num))
+    match master.query(shardmaster::Query::Overview) {
+        shardmaster::QueryResult::Overview(overview) => overview.is_installed(overview.map.num),
+        _ => false,
+    }
 }
 
 fn shards_text(shards: impl Iterator<Item = ShardId>) -> Option<String> {
-    match &shards.map(|shard| shard.0.to_string()).collect::<Vec<_>>()[..] {
+    let numbers: Vec<_> = shards.map(|shard| shard.0.to_string()).collect();
+    match &numbers[..] {
         [] => None,
         [shard] => Some(format!("shard {shard}")),
         shards => Some(format!("shards {}", shards.join(", "))),
@@ -411,22 +448,26 @@ fn shards_text(shards: impl Iterator<Item = ShardId>) -> Option<String> {
 
 fn master_state(master: &ShardMaster) -> Vec<String> {
     let map = master.latest();
-    let owners = map.groups.keys().map(|gid| {
-        format!("{gid}: {}", shards_text(map.shards_of(*gid)).unwrap_or("no shards".into()))
-    });
     let progress = if is_installed(master) { ", installed" } else { "" };
-    [format!("{}{progress}", map.num)].into_iter().chain(owners).collect()
+    let mut lines = vec![format!("{}{progress}", map.num)];
+    for gid in map.groups.keys() {
+        let shards = shards_text(map.shards_of(*gid)).unwrap_or("no shards".into());
+        lines.push(format!("{gid}: {shards}"));
+    }
+    lines
 }
 
 fn shard_view(
     id: ShardId,
-    (phase, to): (&'static str, Option<Gid>),
+    phase: &'static str,
+    to: Option<Gid>,
     table: &Table,
     sessions: &ShardSessions<kvpaxos::Response>,
     attachment: &dyn Any,
 ) -> ShardView {
     let latest = sessions.iter().filter_map(|(client, session)| {
-        Some(RequestId { client, seq: session.records().last()?.0 })
+        let (seq, _) = session.records().last()?;
+        Some(RequestId { client, seq: *seq })
     });
     ShardView {
         id: id.0,
@@ -440,18 +481,19 @@ fn shard_view(
 }
 
 fn group_view(group: &dyn AnyGroup) -> NodeView {
-    let owned = group.owned().map(|(id, it)| {
-        let phase = match it.phase {
+    let mut shards = Vec::new();
+    for (id, Owned { phase, table, sessions, attachment }) in group.owned() {
+        let (phase, to) = match phase {
             Phase::Serving => ("serving", None),
             Phase::Outgoing { to, .. } => ("outgoing", Some(*to)),
             Phase::Incoming { .. } => ("incoming", None),
         };
-        shard_view(id, phase, it.table, it.sessions, it.attachment)
-    });
-    let frozen = group.retired().filter(|(.., retired)| !retired.is_dropped);
-    let frozen = frozen.map(|(id, _, it)| {
-        shard_view(id, ("frozen", Some(it.to)), it.table, it.sessions, it.attachment)
-    });
-    let shards = owned.chain(frozen).collect();
+        shards.push(shard_view(id, phase, to, table, sessions, attachment));
+    }
+    for (id, Retired { to, is_dropped, table, sessions, attachment, .. }) in group.retired() {
+        if !is_dropped {
+            shards.push(shard_view(id, "frozen", Some(to), table, sessions, attachment));
+        }
+    }
     NodeView { state: vec![group.map().num.to_string()], shards, ..NodeView::default() }
 }

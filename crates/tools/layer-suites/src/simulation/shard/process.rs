@@ -40,8 +40,13 @@ use super::{
 /// Even the shortest sleep takes this long, so that a loop of sleeps lets time advance.
 const MIN_SLEEP: Duration = Duration::from_micros(1);
 
-/// The index of a client, and something that its process wants done.
-type Job = (usize, Box<dyn FnOnce(&mut ShardedStore, &mut Io) + Send>);
+/// Something that the process of `client` wants done.
+struct Job {
+    client: usize,
+    run: Box<JobFn>,
+}
+
+type JobFn = dyn FnOnce(&mut ShardedStore, &mut Io) + Send;
 
 /// The queue and the clock of all processes.
 pub(super) struct Executor {
@@ -63,10 +68,15 @@ impl Executor {
         node: Option<NodeId>,
         epoch: Duration,
     ) -> Arc<Process> {
-        let jobs = self.sender.clone();
-        let now = Arc::clone(&self.now);
-        let last_nonce = Arc::new(AtomicU64::new((client as u64) << 32));
-        Arc::new(Process { client, node, epoch, jobs, now, last_nonce })
+        Arc::new(Process {
+            client,
+            node,
+            epoch,
+            jobs: self.sender.clone(),
+            now: Arc::clone(&self.now),
+            // Each client counts from its own base, so that no two clients share a nonce.
+            last_nonce: Arc::new(AtomicU64::new((client as u64) << 32)),
+        })
     }
 }
 
@@ -79,9 +89,9 @@ impl ShardedStore {
     /// Runs all processes until each waits for a reply or a timer.
     pub(super) fn run_processes(&mut self, io: &mut Io) {
         self.executor.now.store(io.now.0, Relaxed);
-        while let Ok((client, job)) = self.executor.jobs.try_recv() {
+        while let Ok(Job { client, run }) = self.executor.jobs.try_recv() {
             if !self.clients[client].is_dead {
-                job(self, io);
+                run(self, io);
             }
         }
     }
@@ -90,11 +100,32 @@ impl ShardedStore {
     fn poll_process(&mut self, io: &mut Io, client: usize) {
         let state = &mut self.clients[client];
         let waker = Waker::from(Arc::clone(&state.process));
-        if let Some(pause) = state.node.and_then(|node| self.hosts.remaining_pause(node, io.now)) {
-            return self.schedule(io, pause, |_, _| waker.wake());
+        if let Some(node) = state.node
+            && let Some(pause) = self.hosts.remaining_pause(node, io.now)
+        {
+            self.schedule(io, pause, |_, _| waker.wake());
+            return;
         }
+
         let mut context = Context::from_waker(&waker);
         while let Poll::Ready(Some(())) = state.futures.poll_next_unpin(&mut context) {}
+    }
+
+    /// Shows the probes and the extensions how the attempt of `client` at replica `to` has ended.
+    fn observe_result(
+        &mut self,
+        client: usize,
+        to: NodeId,
+        request: &ClientRequest,
+        result: &AttemptResult,
+    ) {
+        self.probe_full_session(request, result);
+        for extension in self.extensions() {
+            extension.on_result(self, client, to, request, result);
+        }
+        if let AttemptResult::Members(_) = result {
+            self.probes.hit("client learned new members");
+        }
     }
 }
 
@@ -114,7 +145,7 @@ impl Process {
     /// Runs `job` at this instant, unless the process has crashed.
     pub(super) fn post(&self, job: impl FnOnce(&mut ShardedStore, &mut Io) + Send + 'static) {
         // The queue is gone while the store drops its futures.
-        let _ = self.jobs.send((self.client, Box::new(job)));
+        let _ = self.jobs.send(Job { client: self.client, run: Box::new(job) });
     }
 
     /// Runs `job` at this instant, and returns its result.
@@ -122,7 +153,9 @@ impl Process {
         &self,
         job: impl FnOnce(&mut ShardedStore, &mut Io) -> T + Send + 'static,
     ) -> BoxFuture<'static, T> {
-        self.wait_for(|store, io, done| _ = done.send(job(store, io)))
+        self.wait_for(|store, io, done| {
+            let _ = done.send(job(store, io));
+        })
     }
 
     /// Runs `job` at this instant, and waits until a result is put into the sender that `job` gets.
@@ -146,8 +179,8 @@ impl Process {
         let from = self.node;
         self.wait_for(move |store, io, done| {
             let to = to.unwrap_or_else(|| store.members(Gid::NONE));
-            store.call(io, (from, to), request, timeout, |_, _, reply| {
-                _ = done.send(reply.ok_or(Error::OutcomeUnknown));
+            store.call(io, from, to, request, timeout, |_, _, reply| {
+                let _ = done.send(reply.ok_or(Error::OutcomeUnknown));
             });
         })
     }
@@ -171,7 +204,10 @@ impl Environment for Process {
 
     fn sleep_until(&self, time: Time) -> BoxFuture<'static, ()> {
         self.wait_for(move |store, io, done| {
-            store.schedule(io, time.since(io.now).max(MIN_SLEEP), |_, _| _ = done.send(()));
+            let delay = time.since(io.now).max(MIN_SLEEP);
+            store.schedule(io, delay, |_, _| {
+                let _ = done.send(());
+            });
         })
     }
 
@@ -200,25 +236,23 @@ impl Environment for Process {
     ) -> BoxFuture<'a, AttemptResult> {
         let Self { client, node, .. } = *self;
         self.wait_for(move |store, io, done| {
-            for it in store.extensions() {
-                it.on_send(store, client, &request);
+            for extension in store.extensions() {
+                extension.on_send(store, client, &request);
             }
+
             let sent = request.clone();
             let callback: Callback<_> = Box::new(move |store, _, result| {
-                store.probe_full_session(&sent, &result);
-                for extension in store.extensions() {
-                    extension.on_result(store, client, to, &sent, &result);
-                }
-                if let AttemptResult::Members(_) = result {
-                    store.probes.hit("client learned new members");
-                }
-                _ = done.send(result);
+                store.observe_result(client, to, &sent, &result);
+                let _ = done.send(result);
             });
             let attempt = Attempt { to, delay: Duration::ZERO, request };
             let request_id = store.send(io, node, attempt, callback);
             store.clients[client].sent.push(request_id);
-            if deadline.since(io.now) < store.params.workload.timeout {
-                store.complete(io, deadline.since(io.now), request_id, AttemptResult::NoReply);
+
+            // The caller's deadline ends the attempt if it comes before the usual timeout.
+            let time_left = deadline.since(io.now);
+            if time_left < store.params.workload.timeout {
+                store.complete(io, time_left, request_id, AttemptResult::NoReply);
             }
         })
     }

@@ -30,8 +30,10 @@ use crate::{
 /// How long a script waits for an operation or a migration.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// The timeouts on lossy links: between nodes, and between clients and nodes.
-const LOSSY_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(80));
+/// The timeout of a call between nodes on lossy links.
+const LOSSY_CALL_TIMEOUT: Duration = Duration::from_millis(20);
+/// The timeout of a client's attempt on lossy links.
+const LOSSY_CLIENT_TIMEOUT: Duration = Duration::from_millis(80);
 
 /// One key for each of ten shards under `Scheme::FirstByte`.
 pub const KEYS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
@@ -69,10 +71,13 @@ impl ShardedCluster {
         if loss > 0 {
             // A call takes under 1 ms and choosing a value takes two calls, so short timeouts
             // suffice.
-            (plan.profile.call_timeout, params.workload.timeout) = LOSSY_TIMEOUTS;
+            plan.profile.call_timeout = LOSSY_CALL_TIMEOUT;
+            params.workload.timeout = LOSSY_CLIENT_TIMEOUT;
         }
+
         let mut cluster = Self::new(params, plan);
         cluster.join(&(1..=groups).collect::<Vec<_>>());
+
         // Scenarios need neighboring keys in different groups, however the shardmaster breaks ties.
         for (shard, gid) in (0..10).zip((1..=groups).cycle()) {
             if cluster.map().owner(ShardId(shard)) != Gid(gid) {
@@ -86,11 +91,12 @@ impl ShardedCluster {
     /// Adds `count` clients for single-key operations.
     pub fn add_clients(&mut self, count: usize) -> Vec<usize> {
         let store = &mut self.world.system;
-        let add = |_| {
+        let mut streams = Vec::new();
+        for _ in 0..count {
             let client = store.add_client(None);
-            store.add_stream(client)
-        };
-        (0..count).map(add).collect()
+            streams.push(store.add_stream(client));
+        }
+        streams
     }
 
     /// Adds `count` clients and uses them to set each of `KEYS` to its own name.
@@ -108,6 +114,7 @@ impl ShardedCluster {
             self.submit(*client, action.clone());
         }
         self.wait_until_idle(&clients, WAIT_TIMEOUT);
+
         let mut completed = self.history()[before..].to_vec();
         let position = |operation: &Operation| {
             actions.iter().position(|(_, action)| *action == operation.action)

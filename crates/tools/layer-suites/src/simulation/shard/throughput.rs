@@ -3,13 +3,18 @@
 //! The workload is that of `synod bench txn`. Each node has one CPU and one link; clients have
 //! neither limit. `examples/scale.rs` is the command line.
 
-use std::{collections::BTreeSet, rc::Rc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 pub use process_cluster::TxnMix;
 use process_cluster::{Latencies, TxnKeys};
+use protocol::NodeId;
 use serde_json::Value;
-use simulator::{CpuCosts, Hardware};
+use simulator::{BusyTime, CpuCosts, Hardware};
 use txn2pc::{MiniTransaction, Op, TxnId};
 
 use super::{Io, Params, ShardedStore, clients::NO_TIMEOUT, node::gid_of, script::ShardedCluster};
@@ -79,6 +84,7 @@ impl Benchmark {
             latencies: Vec::new(),
             attempts: BTreeSet::new(),
         };
+
         cluster.world.system.is_unchecked = true;
         cluster.world.system.measurement = Some(fresh());
         // Clients share clerks, so that a short warm-up suffices to find the leaders of all groups.
@@ -89,14 +95,27 @@ impl Benchmark {
                 }
             });
         }
+
+        // What the warm-up has measured is discarded.
         cluster.run_for(self.warmup);
         cluster.world.system.measurement = Some(fresh());
         let before = cluster.world.busy_times();
         cluster.run_for(self.duration);
         let after = cluster.world.busy_times();
 
-        let Measurement { latencies, attempts, .. } =
-            cluster.world.system.measurement.take().expect("it was set above");
+        let measurement = cluster.world.system.measurement.take().expect("it was set above");
+        self.report(measurement, &before, &after)
+    }
+
+    /// Builds the report from what the clients saw, and from each node's busy time `before` and
+    /// `after` the measurement.
+    fn report(
+        &self,
+        measurement: Measurement,
+        before: &BTreeMap<NodeId, BusyTime>,
+        after: &BTreeMap<NodeId, BusyTime>,
+    ) -> Value {
+        let Measurement { keys, latencies, attempts } = measurement;
         let commits = latencies.len() as f64;
         let seconds = self.duration.as_secs_f64();
         let mut report = Latencies::new(latencies).to_json();
@@ -104,18 +123,20 @@ impl Benchmark {
         report["per_second_per_group"] = (commits / seconds / f64::from(self.groups)).into();
         report["attempts_per_commit"] = (attempts.len() as f64 / commits).into();
         report["hottest_group_percent"] = keys.hottest_group_percent().into();
+
         // The busiest CPU of the shardmaster and of each group.
         let mut cpus = vec![0.0_f64; 1 + self.groups as usize];
         let mut link = 0.0_f64;
         let mut total_cpu = Duration::ZERO;
         let percent = |busy: Duration| 100.0 * busy.as_secs_f64() / seconds;
         for (node, after) in after {
-            let group = gid_of(node).0 as usize;
-            let cpu = after.cpu - before[&node].cpu;
+            let group = gid_of(*node).0 as usize;
+            let cpu = after.cpu - before[node].cpu;
             cpus[group] = cpus[group].max(percent(cpu));
-            link = link.max(percent(after.link - before[&node].link));
+            link = link.max(percent(after.link - before[node].link));
             total_cpu += cpu;
         }
+
         report["server_cpu_us_per_op"] = (total_cpu.as_secs_f64() * 1e6 / commits).into();
         report["busiest_link_percent"] = link.into();
         report["cpu_percent"] = cpus.iter().copied().fold(0.0, f64::max).into();
@@ -130,6 +151,7 @@ impl Benchmark {
         let defaults = paxos::Tuning::default();
         params.group.max_in_flight_batches = defaults.max_in_flight_batches;
         params.workload.timeout = ATTEMPT_TIMEOUT;
+
         let mut plan = reliable_plan(self.seed);
         // A connection does not reorder messages.
         plan.profile.delay.max = plan.profile.delay.min;
@@ -143,6 +165,7 @@ impl Benchmark {
             has_silent_crashes: false,
             machine: Some(CPU_COSTS),
         });
+
         let mut cluster = ShardedCluster::new(params, plan);
         cluster.join(&(1..=self.groups).collect::<Vec<_>>());
         cluster.wait_until_installed();
@@ -157,6 +180,7 @@ impl ShardedStore {
         let put = |key| (key, Op::Put(Bytes::from_static(&[b'v'; VALUE_BYTES])));
         let ops = measurement.keys.draw(&mut io.rng).into_iter().map(put).collect();
         let txn = MiniTransaction { compares: Vec::new(), ops };
+
         let began = io.now;
         let caller = self.clients[client].txn2pc.clone().with_timeout(NO_TIMEOUT);
         self.spawn(client, async move { caller.txn(txn).await }, move |store, io, result| {

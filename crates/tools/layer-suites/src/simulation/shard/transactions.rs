@@ -32,6 +32,7 @@ use super::{
     node::{Machine, gid_of},
 };
 use crate::simulation::{code_probes::CodeProbes, history::count_acknowledged};
+use workload::Stream;
 
 /// The number of notifications that wait for a recovery manager. Further ones are dropped.
 const MAX_NOTIFICATIONS: usize = 1024;
@@ -51,8 +52,15 @@ pub struct Transactions {
     first_seqs: BTreeMap<ClientId, SeqNum>,
     /// The end of the applied log when the locks of each replica were last checked.
     checked: BTreeMap<NodeId, Slot>,
-    /// The group at which each lock was first seen, and the version that its key had.
-    locks: BTreeMap<(TxnId, Bytes), (Gid, Option<Version>)>,
+    /// Each lock as it was first seen, by its transaction and its key.
+    locks: BTreeMap<(TxnId, Bytes), SeenLock>,
+}
+
+/// The group at which a lock was seen, and the version that its key had.
+#[derive(Clone, Copy)]
+struct SeenLock {
+    gid: Gid,
+    version: Option<Version>,
 }
 
 impl Machine {
@@ -104,7 +112,8 @@ impl Extension for Txn2pc {
                 paxosrsm::Codec::decode(&request.bytes)
         {
             store.txns.scripted.note_id(client, id);
-            if id.seq.0 >= store.txns.first_seqs.entry(id.client).or_insert(id.seq).0 + 200 {
+            let first_seq = *store.txns.first_seqs.entry(id.client).or_insert(id.seq);
+            if id.seq.0 >= first_seq.0 + 200 {
                 store.probes.hit("200 requests under one client id");
             }
             #[cfg(feature = "full")]
@@ -126,21 +135,31 @@ impl Extension for Txn2pc {
     }
 
     fn on_new_leader(&self, store: &mut ShardedStore, core: &Node) {
-        if participant(core).is_some_and(|it| !it.prepared().is_empty()) {
+        if participant(core).is_some_and(|participant| !participant.prepared().is_empty()) {
             store.probes.hit("leader replaced with a prepared transaction");
         }
     }
 
     fn pending_work(&self, store: &ShardedStore) -> Vec<String> {
-        let txns = store.txns.workload.streams.iter().map(|txn| format!("transaction {txn:?}"));
-        txns.chain(store.txns.pending_plain.iter().map(|step| format!("plain {step:?}"))).collect()
+        let mut pending = Vec::new();
+        for (Stream { client, number }, kind) in &store.txns.workload.streams {
+            pending.push(format!("transaction (({client}, {number}), {kind:?})"));
+        }
+        if let Some(step) = &store.txns.pending_plain {
+            pending.push(format!("plain {step:?}"));
+        }
+        pending
     }
 
     fn check(&self, store: &mut ShardedStore, node: NodeId, core: &Node) -> CheckResult {
-        if store.txns.checked.insert(node, core.applied()) == Some(core.applied()) {
+        // Locks change only when the replica applies an entry.
+        let last_checked = store.txns.checked.insert(node, core.applied());
+        if last_checked == Some(core.applied()) {
             return Ok(());
         }
-        for (_, shard) in participant(core).iter().flat_map(|it| it.group().served_shards()) {
+
+        let Some(participant) = participant(core) else { return Ok(()) };
+        for (_, shard) in participant.group().served_shards() {
             for (id, intent) in &shard.attachment.intents {
                 store.check_in_doubt(node, *id)?;
                 for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
@@ -158,7 +177,9 @@ impl Extension for Txn2pc {
             return Err("transactions are still pending".into());
         }
         for (node, core) in view.cores() {
-            if let Some(id) = participant(core).and_then(|it| it.prepared().first().copied()) {
+            if let Some(participant) = participant(core)
+                && let Some(id) = participant.prepared().first()
+            {
                 return Err(format!("{}: transaction {id} is still prepared", gid_of(node)));
             }
         }
@@ -178,9 +199,11 @@ impl Extension for Txn2pc {
                 panic!("serializability: {count} transactions unchecked")
             }
         }
+
         probes.add("acknowledged", count_acknowledged(&txns.history) + txns.committed);
-        if world.view().cores().filter_map(|(_, core)| participant(core)).any(has_discarded_results)
-        {
+        let view = world.view();
+        let mut participants = view.cores().filter_map(|(_, core)| participant(core));
+        if participants.any(has_discarded_results) {
             probes.hit("limit of results reached");
         }
     }
@@ -195,12 +218,13 @@ impl ShardedStore {
         key: &Bytes,
         version: Option<Version>,
     ) -> CheckResult {
-        let lock = self.txns.locks.entry((id, key.clone()));
-        let (first_group, first_version) = *lock.or_insert((gid_of(node), version));
-        if version != first_version {
+        let gid = gid_of(node);
+        let first = *self.txns.locks.entry((id, key.clone())).or_insert(SeenLock { gid, version });
+        if version != first.version {
             return Err(format!("isolation: {key:?} has changed while {id} had it locked"));
         }
-        if gid_of(node) != first_group {
+
+        if gid != first.gid {
             self.probes.hit("prepared transaction moved");
         }
         if let Some(step) = &self.txns.pending_plain

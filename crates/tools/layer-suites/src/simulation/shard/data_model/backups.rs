@@ -26,6 +26,7 @@ impl ShardedStore {
         let QueryResult::Backup(BackupReply::Inventory(held)) = result else {
             panic!("an inventory is answered with {result:?}")
         };
+
         if let Some(step) = &self.txns.pending_plain
             && step.kind == StepKind::Append
             && self.leaders.contains(&node)
@@ -33,8 +34,10 @@ impl ShardedStore {
         {
             self.probes.hit("plain write met a pause");
         }
-        let first = self.data_model.pauses.entry((group.gid(), held.last_backup));
-        if *first.or_insert_with(|| held.clone()) != held {
+
+        let pause = self.data_model.pauses.entry((group.gid(), held.last_backup));
+        let first_held = pause.or_insert_with(|| held.clone());
+        if *first_held != held {
             return Err(format!("pause: a shard of {} has changed during a pause", group.gid()));
         }
         Ok(())
@@ -48,6 +51,7 @@ impl ShardedStore {
         let client = self.add_client(None);
         let began = io.now;
         let caller = self.datastore_client(client, REQUEST_TIMEOUT);
+
         let is_impatient = io.now < self.fault_phase_end && io.rng.chance(200);
         let patience = if is_impatient {
             io.rng.between(Duration::ZERO, Duration::from_millis(10))
@@ -57,10 +61,12 @@ impl ShardedStore {
         let backup = async move {
             caller.shardkv().environment().timeout(patience, download(&caller)).await
         };
+
         self.spawn(client, backup, move |store, io, result| {
             let Some(Ok(entries)) = result else {
                 store.probes.hit("backup failed");
-                return store.schedule_within(io, MAX_PAUSE, Self::back_up_repeatedly);
+                store.schedule_within(io, MAX_PAUSE, Self::back_up_repeatedly);
+                return;
             };
             store.check_backup(&entries, began, io.now);
             store.repeat(io, Self::back_up_repeatedly);
@@ -69,10 +75,15 @@ impl ShardedStore {
 
     fn check_backup(&mut self, entries: &Entries, began: Time, ended: Time) {
         self.probes.hit("backup taken");
-        let accounts = entries.iter().filter(|(key, _)| key.starts_with(b"account"));
-        let balances = accounts.map(|(_, it)| String::from_utf8_lossy(&it.value).parse::<i64>());
-        let sum = balances.sum::<Result<i64, _>>().expect("numbers");
+
+        let mut sum = 0;
+        for (key, entry) in entries {
+            if key.starts_with(b"account") {
+                sum += String::from_utf8_lossy(&entry.value).parse::<i64>().expect("numbers");
+            }
+        }
         assert!(sum == 0, "constant total: a backup holds {sum}");
+
         self.record_reads(self.list_reads(entries), began, ended);
     }
 }

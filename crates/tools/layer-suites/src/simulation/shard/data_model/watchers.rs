@@ -17,7 +17,15 @@ pub(super) struct Watcher {
     range: KeyRange,
     start: Position,
     mirror: Entries,
+    /// Every change that the watcher has received, by its shard and its version.
     seen: BTreeMap<(u16, Version), Change>,
+}
+
+impl Watcher {
+    /// Returns whether this watcher must receive `change`, which belongs to `shard`.
+    fn covers(&self, shard: u16, change: &Change) -> bool {
+        change.version > self.start.versions[usize::from(shard)] && self.range.contains(&change.key)
+    }
 }
 
 /// Mirrors `range` for ever. It begins anew whenever a group that is short of space has discarded changes.
@@ -28,8 +36,8 @@ async fn run_watcher(process: Arc<Process>, client: Client, range: KeyRange) {
         let mirror = list(client.clone(), Scan::new(range.clone())).await;
         let start = watch.position().clone();
         let watcher = Watcher { range: range.clone(), start, mirror, seen: BTreeMap::new() };
-        let added = process.with(move |store, _| store.add_watcher(index, watcher));
-        let own_index = *index.insert(added.await);
+        let own_index = process.with(move |store, _| store.add_watcher(index, watcher)).await;
+        index = Some(own_index);
 
         let Err(error) = follow(&process, &client, watch, own_index).await;
         process.post(move |store, _| {
@@ -51,11 +59,17 @@ async fn follow(
 ) -> Result<Infallible, WatchError> {
     loop {
         let change = watch.next().await?;
-        let restart = process.with(move |store, io| {
+        let restart_range = process.with(move |store, io| {
             store.apply_change(io.now, index, change);
-            io.rng.chance(10).then(|| store.data_model.watchers[index].range.clone())
+            if io.rng.chance(10) {
+                Some(store.data_model.watchers[index].range.clone())
+            } else {
+                None
+            }
         });
-        if let Some(range) = restart.await {
+
+        // A restart reads the position back from its text, as a program that has saved it does.
+        if let Some(range) = restart_range.await {
             let saved = watch.position().to_string().parse().ok();
             watch = client.watch(range, saved).await?;
         }
@@ -74,29 +88,36 @@ impl ShardedStore {
     fn add_watcher(&mut self, index: Option<usize>, watcher: Watcher) -> usize {
         self.data_model.running -= 1;
         let watchers = &mut self.data_model.watchers;
-        match index {
-            Some(index) => watchers[index] = watcher,
-            None => watchers.push(watcher),
+        if let Some(index) = index {
+            watchers[index] = watcher;
+            index
+        } else {
+            watchers.push(watcher);
+            watchers.len() - 1
         }
-        index.unwrap_or(watchers.len() - 1)
     }
 
+    /// Checks a change that the watcher at `index` has received, and applies it to the mirror.
     fn apply_change(&mut self, now: Time, index: usize, change: Change) {
         let watcher = &mut self.data_model.watchers[index];
+
+        // Only expiry deletes a key that has a deadline. The mirror began with a listing, so it may
+        // already be newer than the change.
         if change.write == Write::Delete
             && let Some(entry) = watcher.mirror.get(&change.key)
-            && let Some(deadline) = entry.deadline.filter(|_| entry.version < change.version)
+            && entry.version < change.version
+            && let Some(deadline) = entry.deadline
         {
             let wall_time = Timestamp(0).plus(self.params.epoch + now.since(Time::ZERO));
             assert!(deadline <= wall_time, "expiry: {change:?} is before {deadline:?}");
             self.probes.hit("key expired");
         }
+
         let shard = self.params.scheme.shard(&change.key, self.params.shards).0;
         let latest = watcher.seen.range(..(shard + 1, Version(0))).next_back();
-        assert!(
-            latest.map(|it| *it.0) < Some((shard, change.version)),
-            "watch: {change:?} is late"
-        );
+        let is_in_order = latest.is_none_or(|(latest, _)| *latest < (shard, change.version));
+        assert!(is_in_order, "watch: {change:?} is late");
+
         watcher.seen.insert((shard, change.version), change.clone());
         change.apply_to(&mut watcher.mirror);
     }
@@ -104,9 +125,11 @@ impl ShardedStore {
 
 /// Checks that the mirrors equal `stored`, and that no watcher has missed a change.
 pub(super) fn check(watchers: &[Watcher], stored: &Entries) -> CheckResult {
-    let Some(all) = watchers.iter().find(|it| it.range == KeyRange::default()) else {
+    let Some(all) = watchers.iter().find(|watcher| watcher.range == KeyRange::default()) else {
         return Ok(());
     };
+
+    // The watcher of all keys sees the versions of each shard without a gap.
     for (shard, version) in all.seen.keys() {
         let previous = Version(version.0 - 1);
         if previous != all.start.versions[usize::from(*shard)]
@@ -115,13 +138,15 @@ pub(super) fn check(watchers: &[Watcher], stored: &Entries) -> CheckResult {
             return Err(format!("watch: {previous:?} of shard {shard} was skipped"));
         }
     }
+
     for watcher in watchers {
-        if !watcher.mirror.iter().eq(stored.iter().filter(|(key, _)| watcher.range.contains(key))) {
+        let in_range = stored.iter().filter(|(key, _)| watcher.range.contains(key));
+        if !watcher.mirror.iter().eq(in_range) {
             return Err(format!("watch: the mirror of {:?} differs from the store", watcher.range));
         }
-        let is_common = |((shard, version), change): &(&(u16, Version), &Change)| {
-            let has_begun = |it: &Watcher| *version > it.start.versions[usize::from(*shard)];
-            has_begun(watcher) && has_begun(all) && watcher.range.contains(&change.key)
+
+        let is_common = |((shard, _), change): &(&(u16, Version), &Change)| {
+            watcher.covers(*shard, change) && all.covers(*shard, change)
         };
         if !watcher.seen.iter().filter(is_common).eq(all.seen.iter().filter(is_common)) {
             return Err(format!("watch: the watcher of {:?} saw other changes", watcher.range));

@@ -34,7 +34,7 @@ pub trait AnyGroup: Debug + Send {
     fn gid(&self) -> Gid;
     fn map(&self) -> &ShardMap;
     fn owned(&self) -> Box<dyn Iterator<Item = (ShardId, Owned<'_>)> + '_>;
-    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, ConfigNum, Retired<'_>)> + '_>;
+    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, Retired<'_>)> + '_>;
     /// Returns the keys of `shard`, if the group serves it.
     fn served_table(&self, shard: ShardId) -> Option<&Table>;
 
@@ -52,6 +52,8 @@ pub struct Owned<'a> {
 
 /// A [`RetiredShard`] of any layer.
 pub struct Retired<'a> {
+    /// The configuration in which the group lost the shard.
+    pub config: ConfigNum,
     pub to: Gid,
     pub is_dropped: bool,
     pub table: &'a Table,
@@ -75,6 +77,14 @@ impl<A: Attachment> AnyShard for Shard<A> {
     }
 }
 
+/// A shard at the moment when a replica has frozen it.
+#[derive(Debug)]
+pub struct Frozen {
+    pub shard: ShardId,
+    pub config: ConfigNum,
+    pub state: Box<dyn AnyShard>,
+}
+
 /// A shard at the moment when a replica has installed its last chunk.
 #[derive(Debug)]
 pub struct Installed {
@@ -90,8 +100,7 @@ pub struct Installed {
 /// The shards that have left or reached a replica since it was started or restored.
 #[derive(Debug, Default)]
 pub struct Transfers {
-    /// The shard, configuration and state of each freeze.
-    pub frozen: Vec<(ShardId, ConfigNum, Box<dyn AnyShard>)>,
+    pub frozen: Vec<Frozen>,
     pub installed: Vec<Installed>,
     /// The writes whose session records arrived with a shard.
     migrated_requests: BTreeSet<RequestId>,
@@ -113,58 +122,60 @@ impl<M: GroupMachine> Observed<M> {
         Box::new(Self { machine, transfers: Transfers::default() })
     }
 
-    /// Records a transfer, if the latest command has started or stopped the service of `shard`.
-    fn record_transfer(&mut self, shard: ShardId, config: ConfigNum, was_serving: bool) {
+    /// Applies a freeze or a chunk. Records a transfer if the service of `shard` starts or ends.
+    fn apply_transfer(&mut self, command: &Bytes, shard: ShardId, config: ConfigNum) -> Raw {
+        let was_serving = self.served_table(shard).is_some();
+        let response = apply(&mut self.machine, command);
+
         let group = self.machine.group();
-        let transfers = &mut self.transfers;
-        let retired = group.retired().find(|(id, num, _)| (*id, *num) == (shard, config));
-        match (was_serving, group.serving(shard), retired) {
-            (true, None, Some((.., retired))) => {
-                transfers.frozen.push((shard, config, retired.shard.boxed()));
+        if was_serving && group.serving(shard).is_none() {
+            let retired = group.retired().find(|(id, num, _)| *id == shard && *num == config);
+            if let Some((.., retired)) = retired {
+                self.transfers.frozen.push(Frozen { shard, config, state: retired.shard.boxed() });
             }
-            (false, Some(served), _) => {
-                let expired = pending_migrations(&self.machine).expired;
-                let state = served.boxed();
-                let is_compared = Cell::new(false);
-                transfers.installed.push(Installed { shard, config, state, expired, is_compared });
-                let clients = served.sessions().iter();
-                transfers.migrated_requests.extend(clients.flat_map(|(client, session)| {
-                    session.records().iter().map(move |(seq, _)| RequestId { client, seq: *seq })
-                }));
+        } else if !was_serving && let Some(served) = group.serving(shard) {
+            self.transfers.installed.push(Installed {
+                shard,
+                config,
+                state: served.boxed(),
+                expired: pending_migrations(&self.machine).expired,
+                is_compared: Cell::new(false),
+            });
+            for (client, session) in served.sessions().iter() {
+                for (seq, _) in session.records() {
+                    self.transfers.migrated_requests.insert(RequestId { client, seq: *seq });
+                }
             }
-            _ => {}
         }
+        response
     }
 }
 
 impl<M: GroupMachine> AnyGroup for Observed<M> {
     fn apply(&mut self, bytes: &Bytes) -> Raw {
         let command = Command::decode(bytes);
-        let is_late_chunk =
-            matches!(command, Some(Command::Migrator(MigratorCommand::Install { .. })))
-                && self.needed_space(bytes) == Space::None;
-        let bytes_before = is_late_chunk.then(|| self.memory_bytes());
+        if let Some(Command::Write(write)) = &command
+            && self.transfers.migrated_requests.contains(&write.id)
+        {
+            self.transfers.retries_after_migration += 1;
+        }
 
-        let migration = match command {
-            Some(Command::Write(write)) => {
-                let is_retry = self.transfers.migrated_requests.contains(&write.id);
-                self.transfers.retries_after_migration += u64::from(is_retry);
-                None
+        match command {
+            Some(Command::Migrator(MigratorCommand::Freeze { shard, config })) => {
+                self.apply_transfer(bytes, shard, config)
             }
-            Some(
-                Command::Migrator(MigratorCommand::Freeze { shard, config })
-                | Command::Migrator(MigratorCommand::Install { shard, config, .. }),
-            ) => Some((shard, config, self.served_table(shard).is_some())),
-            _ => None,
-        };
-        let response = apply(&mut self.machine, bytes);
-        if let Some(before) = bytes_before {
-            self.transfers.late_chunk_bytes += self.memory_bytes().saturating_sub(before);
+            Some(Command::Migrator(MigratorCommand::Install { shard, config, .. })) => {
+                let is_late_chunk = self.needed_space(bytes) == Space::None;
+                let bytes_before = self.memory_bytes();
+                let response = self.apply_transfer(bytes, shard, config);
+                if is_late_chunk {
+                    self.transfers.late_chunk_bytes +=
+                        self.memory_bytes().saturating_sub(bytes_before);
+                }
+                response
+            }
+            _ => apply(&mut self.machine, bytes),
         }
-        if let Some((shard, config, was_serving)) = migration {
-            self.record_transfer(shard, config, was_serving);
-        }
-        response
     }
 
     fn cached_response(&self, bytes: &Bytes) -> Option<Raw> {
@@ -213,18 +224,28 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
 
     fn owned(&self) -> Box<dyn Iterator<Item = (ShardId, Owned<'_>)> + '_> {
         Box::new(self.machine.group().owned().map(|(id, OwnedShard { phase, shard })| {
-            let table = shard.table();
-            let attachment = &shard.attachment;
-            (id, Owned { phase, table, sessions: shard.sessions(), attachment })
+            let owned = Owned {
+                phase,
+                table: shard.table(),
+                sessions: shard.sessions(),
+                attachment: &shard.attachment,
+            };
+            (id, owned)
         }))
     }
 
-    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, ConfigNum, Retired<'_>)> + '_> {
-        Box::new(self.machine.group().retired().map(|(id, config, retired)| {
-            let RetiredShard { to, is_dropped, ref shard } = *retired;
-            let table = shard.table();
-            let attachment = &shard.attachment;
-            (id, config, Retired { to, is_dropped, table, sessions: shard.sessions(), attachment })
+    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, Retired<'_>)> + '_> {
+        Box::new(self.machine.group().retired().map(|(id, config, copy)| {
+            let RetiredShard { to, is_dropped, ref shard } = *copy;
+            let retired = Retired {
+                config,
+                to,
+                is_dropped,
+                table: shard.table(),
+                sessions: shard.sessions(),
+                attachment: &shard.attachment,
+            };
+            (id, retired)
         }))
     }
 

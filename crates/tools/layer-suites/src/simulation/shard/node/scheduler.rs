@@ -35,8 +35,10 @@ impl<M: GroupMachine, S: Default> Default for Either<M, S> {
 impl<M: GroupMachine, S: Scheduler<Machine>> Scheduler<Machine> for Either<M, S> {
     fn step(&mut self, now: Now, machine: &Machine, event: Event<Machine>, out: &mut Vec<Action>) {
         let Some(group) = machine.downcast::<M>() else {
-            return self.other.step(now, machine, event, out);
+            self.other.step(now, machine, event, out);
+            return;
         };
+
         let event = match event {
             Event::Command(request, command) => Event::Command(request, decode(command)),
             Event::Query(request, query) => Event::Query(request, decode(query)),

@@ -12,8 +12,8 @@ use txn2pc::{
 };
 
 use super::{
-    LayerPresenter, MAX_SHOWN_RECORDS, Machine, Node, ShardedStore, describe, lacks_shard,
-    other_reply, request, wrong_group,
+    Activity, LayerPresenter, MAX_SHOWN_RECORDS, Machine, Node, ShardedStore, describe,
+    lacks_shard, other_reply, request, wrong_group,
 };
 use crate::simulation::present::{other, rules, text, value_text};
 
@@ -40,12 +40,11 @@ impl LayerPresenter for Txn2pc {
         let group = step.core.machine::<Machine>()?.participant()?.group();
         let serves = |shard| group.serving(shard).is_some();
         let status = |id, shard| Some(group.serving(shard)?.attachment.status(id, false));
+
         let clause = match Command::decode(bytes)? {
             Command::Prepare { id, body, .. } => {
-                match (
-                    status(id, group.map().shard_of(body.keys().next()?))?,
-                    locked_keys(step.after, id),
-                ) {
+                let shard = group.map().shard_of(body.keys().next()?);
+                match (status(id, shard)?, locked_keys(step.after, id)) {
                     (TxnStatus::Prepared, Some(keys)) if locked_keys(step.before, id).is_none() => {
                         format!("votes yes on T{id}, locks {keys}")
                     }
@@ -67,8 +66,9 @@ impl LayerPresenter for Txn2pc {
                 lacks_shard(label)
             }
             Command::Decide { decisions, .. } => {
-                let (id, shard) = decisions.first().map(|it| (it.id, it.shard))?;
-                let clause = match (status(id, shard)?, locked_keys(step.before, id)) {
+                let decision = decisions.first()?;
+                let id = decision.id;
+                let clause = match (status(id, decision.shard)?, locked_keys(step.before, id)) {
                     (TxnStatus::Committed, Some(keys)) => format!("commits T{id}, unlocks {keys}"),
                     (TxnStatus::Aborted, Some(keys)) => format!("aborts T{id}, unlocks {keys}"),
                     _ => already_decided(step, id)?,
@@ -81,19 +81,27 @@ impl LayerPresenter for Txn2pc {
     }
 
     fn received(&self, step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
-        let group =
-            step.core.machine::<Machine>()?.participant().filter(|_| step.after.is_leader)?.group();
+        // Only a leader queues requests, and it saves nothing for a request that waits.
+        if !step.after.is_leader || !step.saved.is_empty() {
+            return None;
+        }
+        let group = step.core.machine::<Machine>()?.participant()?.group();
         let (Command::Exec { id, body, .. } | Command::Prepare { id, body, .. }) =
             Command::decode(bytes)?
         else {
             return None;
         };
-        let holder = body.keys().find_map(|key| {
-            let mut intents = group.shard_for_key(key)?.attachment.intents.iter();
-            intents.find(|(other, it)| **other != id && it.writes.iter().any(|(k, _)| k == key))
-        });
-        let clause = format!("queues the request behind the lock of T{}", holder?.0);
-        step.saved.is_empty().then(|| Effect::new(clause, rules::QUEUE))
+
+        for key in body.keys() {
+            let Some(shard) = group.shard_for_key(key) else { continue };
+            for (holder, intent) in &shard.attachment.intents {
+                if *holder != id && intent.writes.iter().any(|(written, _)| written == key) {
+                    let clause = format!("queues the request behind the lock of T{holder}");
+                    return Some(Effect::new(clause, rules::QUEUE));
+                }
+            }
+        }
+        None
     }
 
     fn locks(&self, attachment: &dyn Any) -> Vec<LockView> {
@@ -105,6 +113,7 @@ impl LayerPresenter for Txn2pc {
                 holders.entry(lock).or_default().push(format!("T{id}"));
             }
         }
+
         let locks = holders.into_iter().map(|((key, is_shared), holders)| LockView {
             name: text(key),
             is_shared,
@@ -124,8 +133,12 @@ impl LayerPresenter for Txn2pc {
             };
             let state = if outcome.is_committed() { "committed" } else { "aborted" };
             // A transaction within one group has no participants, and needs no votes.
-            (!participants.is_empty()).then_some((TxnId { client, seq: *seq }, state))
+            if participants.is_empty() {
+                return None;
+            }
+            Some((TxnId { client, seq: *seq }, state))
         });
+
         let votes = txns.intents.keys().map(|id| (*id, "yes")).chain(decided);
         let view = |(id, state)| VoteView { txn: format!("T{id}"), state };
         votes.take(MAX_SHOWN_RECORDS).map(view).collect()
@@ -138,6 +151,7 @@ impl LayerPresenter for Txn2pc {
         else {
             return;
         };
+
         let txn = format!("T{id}");
         for lock in view.shards.iter_mut().flat_map(|shard| &mut shard.locks) {
             let has_conflict = if lock.is_shared {
@@ -152,16 +166,17 @@ impl LayerPresenter for Txn2pc {
     }
 
     /// Describes the latest scripted transaction of `client`.
-    fn activity(&self, store: &ShardedStore, client: usize) -> Option<(String, bool)> {
+    fn activity(&self, store: &ShardedStore, client: usize) -> Option<Activity> {
         let txns = &store.txns.scripted;
-        let (id, (_, body, txn)) = txns.begun.iter().rfind(|(_, begun)| begun.0 == client)?;
+        let (id, begun) = txns.begun.iter().rfind(|(_, begun)| begun.client == client)?;
         let result = match txns.outcomes.get(id) {
             None => "",
             Some(Some(Outcome::Committed(_))) => ": committed",
             Some(Some(Outcome::Aborted(_))) => ": aborted",
             Some(_) => ": outcome unknown",
         };
-        Some((format!("T{txn} {}{result}", body_text(body)), result.is_empty()))
+        let text = format!("T{} {}{result}", begun.txn_id, body_text(&begun.body));
+        Some(Activity { text, is_pending: result.is_empty() })
     }
 }
 
@@ -169,14 +184,15 @@ impl LayerPresenter for Txn2pc {
 fn locked_keys(view: &NodeView, id: TxnId) -> Option<String> {
     let txn = format!("T{id}");
     let locks = view.shards.iter().flat_map(|shard| &shard.locks);
-    let keys: Vec<_> = locks.filter(|it| it.holders.contains(&txn)).map(|it| &*it.name).collect();
-    (!keys.is_empty()).then(|| keys.join(", "))
+    let keys: Vec<_> =
+        locks.filter(|lock| lock.holders.contains(&txn)).map(|lock| &*lock.name).collect();
+    if keys.is_empty() { None } else { Some(keys.join(", ")) }
 }
 
 /// Returns a clause if the node knew the outcome of a transaction before the event.
 fn already_decided(step: &Step<'_, Node>, id: TxnId) -> Option<String> {
     let txn = format!("T{id}");
-    let mut votes = step.before.shards.iter().flat_map(|it| &it.votes);
+    let mut votes = step.before.shards.iter().flat_map(|shard| &shard.votes);
     let vote = votes.find(|vote| vote.txn == txn && vote.state != "yes")?;
     Some(format!("has already {} {txn}", vote.state))
 }
@@ -215,17 +231,16 @@ fn body_text(body: &MiniTransaction) -> String {
         Op::Append(value) => format!("append {} {}", text(key), text(value)),
         op => format!("{} {}", other(&format!("{op:?}")).text.to_lowercase(), text(key)),
     });
-    Vec::from_iter(ops).join(" ")
+    ops.collect::<Vec<_>>().join(" ")
 }
 
 fn status_label(status: TxnStatus) -> Label {
-    let tone =
-        if let TxnStatus::Prepared | TxnStatus::Committed = status { Tone::Yes } else { Tone::No };
     match status {
         TxnStatus::WrongGroup => wrong_group(),
-        TxnStatus::Prepared => Label::new(tone, "voted yes"),
-        TxnStatus::Absent => Label::new(tone, "no vote yet"),
-        _ => Label::new(tone, format!("{status:?}").to_lowercase()),
+        TxnStatus::Prepared => Label::new(Tone::Yes, "voted yes"),
+        TxnStatus::Committed => Label::new(Tone::Yes, "committed"),
+        TxnStatus::Absent => Label::new(Tone::No, "no vote yet"),
+        _ => Label::new(Tone::No, format!("{status:?}").to_lowercase()),
     }
 }
 
@@ -238,8 +253,8 @@ fn response_label(response: &Response) -> Label {
         Response::Outcome(Outcome::Aborted(_)) => Label::new(Tone::No, "aborted"),
         Response::WrongGroup(_) => wrong_group(),
         Response::Votes(votes) => {
-            match votes.iter().find(|(_, vote)| !matches!(vote, Vote::Yes(_) | Vote::Committed(_)))
-            {
+            let is_yes = |vote: &Vote| matches!(vote, Vote::Yes(_) | Vote::Committed(_));
+            match votes.iter().find(|(_, vote)| !is_yes(vote)) {
                 None => Label::new(Tone::Yes, "vote yes"),
                 Some((_, Vote::WrongGroup)) => wrong_group(),
                 Some(_) => Label::new(Tone::No, "vote no"),

@@ -41,9 +41,10 @@ impl ShardedStore {
         result: &AttemptResult,
     ) {
         let now = self.now();
-        let Some(outage) = self.params.outage.as_ref().filter(|_| request.is_command) else {
+        let Some(outage) = &self.params.outage else { return };
+        if !request.is_command {
             return;
-        };
+        }
         let Some(Command::Exec { id, body, .. } | Command::Prepare { id, body, .. }) =
             paxosrsm::Codec::decode(&request.bytes)
         else {
@@ -63,9 +64,10 @@ impl ShardedStore {
     /// Checks a transaction that is prepared at `node`.
     pub(super) fn check_in_doubt(&mut self, node: NodeId, id: TxnId) -> CheckResult {
         let now = self.now();
-        let outage = self.params.outage.as_ref();
-        let is_promised = outage.is_some_and(|it| it.is_only_fault && it.period.contains(&now));
+        let Some(outage) = &self.params.outage else { return Ok(()) };
         let Some(attempted) = self.txns.attempts.get(&id) else { return Ok(()) };
+
+        let is_promised = outage.is_only_fault && outage.period.contains(&now);
         if !is_promised
             || !self.leaders.contains(&node)
             || now.since(attempted.since) < ABORT_TIME
@@ -73,6 +75,7 @@ impl ShardedStore {
         {
             return Ok(());
         }
+
         if attempted.has_write && attempted.may_have_reached {
             self.probes.hit("transaction in doubt during an outage");
             return Ok(());

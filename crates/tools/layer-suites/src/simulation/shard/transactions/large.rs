@@ -23,14 +23,17 @@ pub(super) fn large_txn(rng: &mut Rng, put_rate: u64) -> MiniTransaction {
         Op::Get
     };
 
-    let common_tag = rng.chance(600).then(|| rng.below(TAGS));
+    // Keys with the same hash tag are in one shard.
+    let common_tag = if rng.chance(600) { Some(rng.below(TAGS)) } else { None };
     let is_bulky_read = op == Op::Get && common_tag.is_some();
     let count = 1 + rng.below(if is_bulky_read { MAX_GETS } else { MAX_SPREAD_OPS });
-    let ops = (0..count).map(|_| {
+
+    let mut ops = Vec::new();
+    for _ in 0..count {
         let tag = common_tag.unwrap_or_else(|| rng.below(TAGS));
         // Most keys of a bulky read are missing. Their results take memory all the same.
         let number = rng.below(if is_bulky_read { 16 * KEYS_PER_TAG } else { KEYS_PER_TAG });
-        (Bytes::from(format!("{{large {tag}}}{number}")), op.clone())
-    });
-    MiniTransaction { compares: Vec::new(), ops: ops.collect() }
+        ops.push((Bytes::from(format!("{{large {tag}}}{number}")), op.clone()));
+    }
+    MiniTransaction { compares: Vec::new(), ops }
 }

@@ -38,11 +38,18 @@ impl TaggedTxn {
     /// Returns `Some(true)` if each of the transaction's keys in `values` has the token once, and
     /// `Some(false)` if none has it. `None` means that atomicity is violated.
     fn is_applied(&self, values: &BTreeMap<&str, String>) -> Option<bool> {
-        let counts = values.iter().filter(|(key, _)| self.keys.contains(**key));
-        let counts: Vec<usize> =
-            counts.map(|(_, value)| value.matches(&self.token).count()).collect();
-        let is_everywhere = !counts.is_empty() && counts.iter().all(|count| *count == 1);
-        (is_everywhere || counts.iter().all(|count| *count == 0)).then_some(is_everywhere)
+        let counts: Vec<usize> = values
+            .iter()
+            .filter(|(key, _)| self.keys.contains(**key))
+            .map(|(_, value)| value.matches(&self.token).count())
+            .collect();
+        if counts.iter().all(|count| *count == 0) {
+            Some(false)
+        } else if counts.iter().all(|count| *count == 1) {
+            Some(true)
+        } else {
+            None
+        }
     }
 }
 
@@ -69,14 +76,35 @@ pub fn committed_reads(outcome: &Outcome) -> Vec<Value> {
     reads_of(results.clone()).map(|read| read.value.map(text)).collect()
 }
 
+/// How a client runs the body of a scripted transaction.
+enum TxnCall {
+    /// As a transaction, without retrying after an abort.
+    Once,
+    /// As a snapshot read of its keys.
+    SnapshotRead,
+}
+
+/// A scripted transaction that has not begun.
+struct QueuedTxn {
+    client: usize,
+    body: MiniTransaction,
+    call: TxnCall,
+}
+
+/// A scripted transaction that has begun.
+pub struct BegunTxn {
+    pub client: usize,
+    pub body: MiniTransaction,
+    /// `TxnId::NONE` until the client sends the transaction.
+    pub txn_id: TxnId,
+}
+
 /// The transactions that a script has submitted, by id.
 #[derive(Default)]
 pub struct ScriptedTxns {
     last_id: u64,
-    /// The client and the body of each transaction that has not begun, and whether it is a snapshot read.
-    queued: BTreeMap<u64, (usize, MiniTransaction, bool)>,
-    /// The client, the body and the id of each transaction that has begun.
-    pub begun: BTreeMap<u64, (usize, MiniTransaction, TxnId)>,
+    queued: BTreeMap<u64, QueuedTxn>,
+    pub begun: BTreeMap<u64, BegunTxn>,
     /// `None` if the client has given up without learning the outcome.
     pub outcomes: BTreeMap<u64, Option<Outcome>>,
 }
@@ -84,26 +112,33 @@ pub struct ScriptedTxns {
 impl ScriptedTxns {
     /// Notes the id under which `client` sends its latest transaction.
     pub(super) fn note_id(&mut self, client: usize, id: TxnId) {
-        if let Some((.., known)) = self.begun.values_mut().rfind(|begun| begun.0 == client) {
-            *known = id;
+        if let Some(latest) = self.begun.values_mut().rfind(|begun| begun.client == client) {
+            latest.txn_id = id;
         }
     }
 }
 
 impl ShardedStore {
+    /// Begins all transactions that the script has submitted since the last poll.
     pub fn begin_scripted_txns(&mut self, io: &mut Io) {
-        for (id, (index, txn, is_read)) in std::mem::take(&mut self.txns.scripted.queued) {
-            let mut client = self.clients[index].txn2pc.clone();
-            client.timeout = NO_TIMEOUT;
-            self.txns.scripted.begun.insert(id, (index, txn.clone(), TxnId::NONE));
+        for (id, queued) in std::mem::take(&mut self.txns.scripted.queued) {
+            let QueuedTxn { client, body, call } = queued;
+            let begun = BegunTxn { client, body: body.clone(), txn_id: TxnId::NONE };
+            self.txns.scripted.begun.insert(id, begun);
+
+            let mut caller = self.clients[client].txn2pc.clone();
+            caller.timeout = NO_TIMEOUT;
             let run = async move {
-                if !is_read {
-                    return client.txn_once(txn).await;
+                match call {
+                    TxnCall::Once => caller.txn_once(body).await,
+                    TxnCall::SnapshotRead => {
+                        let reads = caller.get_many(body.keys().cloned().collect()).await?;
+                        Ok(reads.into_iter().map(OpResult::Read).collect())
+                    }
                 }
-                let reads = client.get_many(txn.keys().cloned().collect()).await?;
-                Ok(reads.into_iter().map(OpResult::Read).collect())
             };
-            self.spawn(index, run, move |store, _, result| {
+
+            self.spawn(client, run, move |store, _, result| {
                 let outcome = match result {
                     Ok(results) => Some(Outcome::Committed(results)),
                     Err(Error::Aborted(reason)) => Some(Outcome::Aborted(reason)),
@@ -138,18 +173,22 @@ impl SimCluster<ShardedStore> {
     {
         let (sender, mut result) = tokio::sync::oneshot::channel();
         let future = script(self.world.system.clients[client].txn2pc.clone());
-        self.world.system.spawn(client, future, |_, _, output| _ = sender.send(output));
+        self.world.system.spawn(client, future, |_, _, output| {
+            let _ = sender.send(output);
+        });
+
         self.world.with_io(ShardedStore::run_processes);
         self.wait_until(simulator::WATCHDOG_TIMEOUT, "the script to end", |_| !result.is_empty());
         result.try_recv().expect("the script has ended")
     }
 
-    fn enqueue_txn(&mut self, client: usize, txn: MiniTransaction, is_read: bool) -> u64 {
-        let txns = &mut self.world.system.txns.scripted;
-        let writes = txn.ops.iter().filter(|(_, op)| *op != Op::Get);
+    fn enqueue_txn(&mut self, client: usize, body: MiniTransaction, call: TxnCall) -> u64 {
+        let writes = body.ops.iter().filter(|(_, op)| *op != Op::Get);
         self.world.system.shared_keys.extend(writes.map(|(key, _)| key.clone()));
+
+        let txns = &mut self.world.system.txns.scripted;
         txns.last_id += 1;
-        txns.queued.insert(txns.last_id, (client, txn, is_read));
+        txns.queued.insert(txns.last_id, QueuedTxn { client, body, call });
         txns.last_id
     }
 
@@ -159,13 +198,13 @@ impl SimCluster<ShardedStore> {
 
     /// Submits a transaction without waiting for it, and returns its id.
     pub fn submit_txn(&mut self, client: usize, txn: MiniTransaction) -> u64 {
-        self.enqueue_txn(client, txn, false)
+        self.enqueue_txn(client, txn, TxnCall::Once)
     }
 
     /// Submits a snapshot read without waiting for it, and returns its id.
     pub fn submit_snapshot_read(&mut self, client: usize, keys: &[&str]) -> u64 {
         let gets: Vec<_> = keys.iter().map(|key| (*key, Op::Get)).collect();
-        self.enqueue_txn(client, txn_of(&gets), true)
+        self.enqueue_txn(client, txn_of(&gets), TxnCall::SnapshotRead)
     }
 
     pub fn has_outcome(&self, id: u64) -> bool {
@@ -175,7 +214,8 @@ impl SimCluster<ShardedStore> {
     /// Returns the values that a transaction or snapshot read has read, if it succeeded and read
     /// any.
     pub fn values_read(&self, id: u64) -> Option<Vec<Value>> {
-        Some(committed_reads(&self.outcome(id)?)).filter(|values| !values.is_empty())
+        let values = committed_reads(&self.outcome(id)?);
+        if values.is_empty() { None } else { Some(values) }
     }
 
     pub fn wait_for_outcomes(&mut self, ids: &[u64], timeout: Duration) -> Duration {
@@ -257,6 +297,7 @@ impl SimCluster<ShardedStore> {
                 self.snapshot_read(client, batch).into_iter().map(Option::unwrap_or_default);
             by_key.extend(batch.iter().copied().zip(values));
         }
+
         let mut committed = 0;
         for txn in txns {
             let applied = txn.is_applied(&by_key);
@@ -270,7 +311,9 @@ impl SimCluster<ShardedStore> {
                 is_consistent,
                 "{txn:?}: applied is {applied:?}, but the outcome was {outcome:?}"
             );
-            committed += usize::from(applied == Some(true));
+            if applied == Some(true) {
+                committed += 1;
+            }
         }
         committed
     }
@@ -278,16 +321,19 @@ impl SimCluster<ShardedStore> {
     /// Atomically swaps the values of two keys, either of which may be absent.
     pub fn swap(&mut self, client: usize, first: &str, second: &str) {
         let values = self.snapshot_read(client, &[first, second]);
-        let compare = |key: &str, value: &Value| {
-            let compare =
-                value.as_deref().map_or(Compare::Absent, |value| Compare::Value(bytes(value)));
-            (bytes(key), compare)
+        let is_unchanged = |value: &Value| match value {
+            Some(value) => Compare::Value(bytes(value)),
+            None => Compare::Absent,
         };
-        let op =
-            |key: &str, value: &Value| (bytes(key), value.as_deref().map_or(Op::Delete, put_op));
-        let compares = vec![compare(first, &values[0]), compare(second, &values[1])];
-        let txn =
-            MiniTransaction { compares, ops: vec![op(first, &values[1]), op(second, &values[0])] };
+        let set_to = |value: &Value| value.as_deref().map_or(Op::Delete, put_op);
+
+        let txn = MiniTransaction {
+            compares: vec![
+                (bytes(first), is_unchanged(&values[0])),
+                (bytes(second), is_unchanged(&values[1])),
+            ],
+            ops: vec![(bytes(first), set_to(&values[1])), (bytes(second), set_to(&values[0]))],
+        };
         self.commit(client, &txn);
     }
 }

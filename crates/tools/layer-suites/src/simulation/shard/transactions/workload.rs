@@ -53,8 +53,18 @@ pub(crate) enum TxnKind {
     Large,
 }
 
-/// The index of a client, and the number of one of its streams.
-type Stream = (usize, usize);
+/// One of the streams of transactions of a client.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Stream {
+    pub client: usize,
+    pub number: usize,
+}
+
+/// A transaction whose caller was told that the outcome is unknown.
+struct InDoubt {
+    kind: TxnKind,
+    handle: TxnHandle,
+}
 
 type TxnResult = Result<Vec<OpResult>, Error>;
 
@@ -66,8 +76,7 @@ pub(crate) struct TxnWorkload {
     pub committed: u64,
     /// The streams that have not finished, each with its running transaction.
     pub streams: BTreeMap<Stream, Option<TxnKind>>,
-    /// The transactions whose callers were told that the outcome is unknown.
-    in_doubt: Vec<(TxnKind, TxnHandle)>,
+    in_doubt: Vec<InDoubt>,
     committed_increments: u64,
     /// The number of increments whose outcome is unknown.
     unknown_increments: u64,
@@ -88,13 +97,13 @@ impl TxnWorkload {
         let unknown = self.unknown_increments;
         // The counter may exceed the committed increments by at most the unknown ones.
         let excess = (number + COUNTER_MODULUS - committed % COUNTER_MODULUS) % COUNTER_MODULUS;
-        if excess <= unknown {
-            return Ok(());
+        if excess > unknown {
+            return Err(format!(
+                "no lost updates: the counter is {number} after {committed} committed and \
+                 {unknown} unknown increments"
+            ));
         }
-        Err(format!(
-            "no lost updates: the counter is {number} after {committed} committed and {unknown} \
-             unknown increments"
-        ))
+        Ok(())
     }
 }
 
@@ -107,39 +116,43 @@ impl ShardedStore {
     pub(super) fn start_txn_client(&mut self, io: &mut Io) {
         let client = self.add_random_client();
         for number in 0..self.params.streams_per_client {
-            self.schedule_txn(io, (client, number));
+            self.schedule_txn(io, Stream { client, number });
         }
-        self.check_availability(io, client, false);
+        self.start_availability_check(io, client);
     }
 
     fn schedule_txn(&mut self, io: &mut Io, stream: Stream) {
         self.txns.workload.streams.insert(stream, None);
         self.schedule_within(io, self.params.workload.max_think_time, move |store, io| {
-            match io.now < store.fault_phase_end {
-                _ if store.clients[stream.0].is_dead => {}
-                true => store.begin_random_txn(io, stream),
-                false => store.begin_last_txn(io, stream),
+            if store.clients[stream.client].is_dead {
+                return;
+            }
+            if io.now < store.fault_phase_end {
+                store.begin_random_txn(io, stream);
+            } else {
+                store.begin_last_txn(io, stream);
             }
         });
     }
 
+    /// Draws the kind and the body of a transaction, and notes that it has begun.
     fn random_txn(&mut self, io: &mut Io) -> (TxnKind, MiniTransaction) {
         let rng = &mut io.rng;
-        let lists = self.list_count();
         let txn_of = |ops| MiniTransaction { compares: Vec::new(), ops };
         if let Some(memory) = &self.params.memory
             && rng.chance(500)
         {
             return (TxnKind::Large, large_txn(rng, memory.put_rate));
         }
+
         // An outage soon leaves the few shared keys locked, so such a run writes more new keys.
         match rng.below(if self.params.outage.is_some() { 60 } else { 22 }) {
             0..6 => {
                 let amount = 1 + rng.below(15) as i64;
                 let add = |delta| Op::Add { delta, min: MIN_BALANCE, max: i64::MAX };
-                let ops =
-                    [-amount, amount].map(|delta| (account_key(rng.below(ACCOUNTS)), add(delta)));
-                (TxnKind::Transfer, txn_of(ops.into()))
+                let debit = (account_key(rng.below(ACCOUNTS)), add(-amount));
+                let credit = (account_key(rng.below(ACCOUNTS)), add(amount));
+                (TxnKind::Transfer, txn_of(vec![debit, credit]))
             }
             6 => {
                 let gets = (0..ACCOUNTS).map(|number| (account_key(number), Op::Get));
@@ -151,11 +164,19 @@ impl ShardedStore {
             }
             choice @ 8..20 => {
                 let index = self.txns.workload.history.len();
-                let steps = (0..1 + rng.below(5)).map(|position| {
-                    let is_append = choice >= 10 && rng.chance(600);
-                    list_step(rng.below(lists), is_append.then(|| format!("{index}.{position}")))
-                });
-                self.invoke_lists(steps.collect(), io.now)
+                let is_read_only = choice < 10;
+                let step_count = 1 + rng.below(5);
+                let mut steps = Vec::new();
+                for position in 0..step_count {
+                    let is_append = !is_read_only && rng.chance(600);
+                    let list = rng.below(self.list_count());
+                    steps.push(if is_append {
+                        append_step(list, format!("{index}.{position}"))
+                    } else {
+                        read_step(list)
+                    });
+                }
+                self.invoke_lists(steps, io.now)
             }
             _ => {
                 let shards: Vec<_> = (0..self.params.shards).map(ShardId).collect();
@@ -172,36 +193,47 @@ impl ShardedStore {
         (TxnKind::Lists(index), txn)
     }
 
-    fn begin_random_txn(&mut self, io: &mut Io, stream: Stream) {
-        let (kind, mut txn) = self.random_txn(io);
-        let rng = &mut io.rng;
-        let mut client = self.clients[stream.0].txn2pc.clone();
+    /// Returns a handle of the client with this `index` that has random timeouts and options.
+    fn random_caller(&self, index: usize, rng: &mut Rng) -> Client {
+        let mut client = self.clients[index].txn2pc.clone();
         if self.params.outage.is_some() || rng.chance(self.params.workload.abandon_rate) {
             client = client.with_timeout(Duration::from_millis(20 << rng.below(4)));
             client.timeout = Duration::from_millis(5 << rng.below(7));
         }
         client.ack_at = if rng.chance(500) { AckAt::Votes } else { AckAt::DecisionLogged };
+        client
+    }
+
+    fn begin_random_txn(&mut self, io: &mut Io, stream: Stream) {
+        let (kind, mut txn) = self.random_txn(io);
+        let rng = &mut io.rng;
+        let client = self.random_caller(stream.client, rng);
         if rng.chance(40) {
             // Only the request to this key's group is refused. The other groups may vote yes.
             let long_key = vec![b'a' + rng.below(26) as u8; table::MAX_KEY + 1];
             txn.ops.push((long_key.into(), Op::Append("x".into())));
         }
+
+        // An impatient caller drops the future of its call.
         let call = random_call(client.clone(), kind, txn, rng);
-        let patience = rng.chance(50).then(|| Duration::from_micros(100 << rng.below(10)));
-        let call = async move {
+        let patience =
+            if rng.chance(50) { Some(Duration::from_micros(100 << rng.below(10))) } else { None };
+        let impatient_call = async move {
             match patience {
                 Some(patience) => client.shardkv().environment().timeout(patience, call).await,
                 None => Some(call.await),
             }
         };
+
         self.txns.workload.streams.insert(stream, Some(kind));
-        self.spawn(stream.0, call, move |store, io, result| {
+        self.spawn(stream.client, impatient_call, move |store, io, result| {
             match result {
                 Some(result) => store.record_result(io.now, kind, result),
                 None => store.probes.hit("future of a transaction dropped"),
             }
             store.schedule_txn(io, stream);
         });
+
         if io.rng.chance(self.params.txn_crash_rate) {
             self.schedule_within(io, Duration::from_millis(3), move |store, io| {
                 store.crash_txn_client(io, stream);
@@ -212,8 +244,8 @@ impl ShardedStore {
     /// Replaces the client of `stream` by a new client, if the stream's transaction is still running.
     fn crash_txn_client(&mut self, io: &mut Io, stream: Stream) {
         if let Some(Some(_)) = self.txns.workload.streams.get(&stream) {
-            self.txns.workload.streams.retain(|(client, _), _| *client != stream.0);
-            self.kill_client(stream.0, |_| false);
+            self.txns.workload.streams.retain(|other, _| other.client != stream.client);
+            self.kill_client(stream.client, |_| false);
             self.probes.hit("client crashed during a transaction");
             self.start_txn_client(io);
         }
@@ -221,10 +253,10 @@ impl ShardedStore {
 
     /// Resolves the transactions with unknown outcomes, and ends the stream with a read of all lists.
     fn begin_last_txn(&mut self, io: &mut Io, stream: Stream) {
-        let client = self.clients[stream.0].txn2pc.clone().with_timeout(LAST_TIMEOUT);
-        if let Some((kind, handle)) = self.txns.workload.in_doubt.pop() {
+        let client = self.clients[stream.client].txn2pc.clone().with_timeout(LAST_TIMEOUT);
+        if let Some(InDoubt { kind, handle }) = self.txns.workload.in_doubt.pop() {
             let resolve = async move { client.resolve(&handle).await };
-            return self.spawn(stream.0, resolve, move |store, io, status| {
+            self.spawn(stream.client, resolve, move |store, io, status| {
                 if status == Ok(Some(GlobalTxnStatus::Committed)) {
                     store.probes.hit("in-doubt transaction committed");
                     store.record_outcome(io.now, kind, Some(Vec::new()));
@@ -234,14 +266,18 @@ impl ShardedStore {
                 }
                 store.begin_last_txn(io, stream);
             });
+            return;
         }
-        let steps = (0..self.list_count()).map(|list| list_step(list, None)).collect();
+
+        let steps = (0..self.list_count()).map(read_step).collect();
         let (kind, txn) = self.invoke_lists(steps, io.now);
         self.txns.workload.streams.insert(stream, Some(kind));
-        self.spawn(stream.0, async move { client.txn(txn).await }, move |store, io, result| {
-            match result {
-                Ok(_) => _ = store.txns.workload.streams.remove(&stream),
-                Err(_) => store.schedule_txn(io, stream),
+        let read = async move { client.txn(txn).await };
+        self.spawn(stream.client, read, move |store, io, result| {
+            if result.is_ok() {
+                store.txns.workload.streams.remove(&stream);
+            } else {
+                store.schedule_txn(io, stream);
             }
             store.record_result(io.now, kind, result);
         });
@@ -252,7 +288,8 @@ impl ShardedStore {
         match &result {
             Err(Error::OutcomeUnknown(handle) | Error::Forgotten(handle)) => {
                 self.probes.hit("caller got no outcome in time");
-                return self.txns.workload.in_doubt.push((kind, handle.clone()));
+                self.txns.workload.in_doubt.push(InDoubt { kind, handle: handle.clone() });
+                return;
             }
             Err(Error::Contended | Error::Aborted(txn2pc::AbortReason::Conflict(_))) => {
                 self.probes.hit("transactions conflicted");
@@ -274,7 +311,9 @@ impl ShardedStore {
         let workload = &mut self.txns.workload;
         let is_committed = results.is_some();
         // A resolver does not learn what the reads returned, and a retry may find them discarded.
-        let results = results.filter(|it| !it.contains(&OpResult::Discarded)).unwrap_or_default();
+        let results =
+            results.filter(|results| !results.contains(&OpResult::Discarded)).unwrap_or_default();
+
         match kind {
             TxnKind::Lists(index) => {
                 let operation = &mut workload.history[index];
@@ -285,27 +324,41 @@ impl ShardedStore {
                     Completion::Fail
                 };
                 let Invocation::Txn { steps } = &mut operation.action else { unreachable!() };
-                steps.retain(|step| step.kind != StepKind::Read || !results.is_empty());
-                let reads = steps.iter_mut().filter(|step| step.kind == StepKind::Read);
-                for (step, read) in reads.zip(reads_of(results)) {
-                    step.value = parse_list(read.value.as_ref());
-                }
+                record_reads(steps, results);
             }
             TxnKind::Transfer | TxnKind::Audit => {
                 // A transfer has no gets, so its sum is trivially zero.
                 let sum: i64 = reads_of(results).map(|read| parse_number(read.value)).sum();
                 assert!(sum == 0, "constant total: an audit found {sum} at {now}");
-                workload.committed += u64::from(is_committed);
+                if is_committed {
+                    workload.committed += 1;
+                }
             }
             TxnKind::Increment => {
                 workload.unknown_increments -= 1;
-                workload.committed_increments += u64::from(is_committed);
+                if is_committed {
+                    workload.committed_increments += 1;
+                }
             }
             TxnKind::Fresh(index) => {
                 self.txns.fresh_writes[index].is_committed = Some(is_committed);
             }
             TxnKind::Large => {}
         }
+    }
+}
+
+/// Enters the lists that a transaction has read into its `steps`. Without `results`, it removes the
+/// reads from the steps, so that the checker assumes nothing about them.
+fn record_reads(steps: &mut Vec<TxnStep>, results: Vec<OpResult>) {
+    if results.is_empty() {
+        steps.retain(|step| step.kind != StepKind::Read);
+        return;
+    }
+
+    let reads = steps.iter_mut().filter(|step| step.kind == StepKind::Read);
+    for (step, read) in reads.zip(reads_of(results)) {
+        step.value = parse_list(read.value.as_ref());
     }
 }
 
@@ -319,9 +372,13 @@ fn random_call(
     let is_read_only = body.ops.iter().all(|(_, op)| *op == Op::Get);
     let choice = rng.below(8);
     let rng = Rng::new(rng.next_u64());
+
     async move {
         match (kind, choice) {
-            (TxnKind::Increment, _) => client.run(|txn| increment(txn, choice < 4)).await,
+            (TxnKind::Increment, _) => {
+                let for_update = choice < 4;
+                client.run(|txn| increment(txn, for_update)).await
+            }
             (TxnKind::Large, _) => client.txn(body).await,
             (_, 0..3) => client.run(|txn| run_interactively(txn, body.clone(), rng.clone())).await,
             (_, 3..7) if is_read_only => {
@@ -361,18 +418,21 @@ async fn increment(txn: Txn, for_update: bool) -> TxnResult {
     Ok(Vec::new())
 }
 
-/// Returns a step that appends `item` to a list, or else reads the list.
-fn list_step(list: u64, item: Option<String>) -> TxnStep {
-    let (kind, value) =
-        item.map_or((StepKind::Read, json!([])), |it| (StepKind::Append, json!(it)));
-    TxnStep { kind, key: format!("list {list}").into(), value }
+fn append_step(list: u64, item: String) -> TxnStep {
+    TxnStep { kind: StepKind::Append, key: format!("list {list}").into(), value: json!(item) }
+}
+
+/// Returns a step that reads a list. Its value is entered when the transaction ends.
+fn read_step(list: u64) -> TxnStep {
+    TxnStep { kind: StepKind::Read, key: format!("list {list}").into(), value: json!([]) }
 }
 
 /// Returns the results of the gets among `results`.
 pub(super) fn reads_of(results: Vec<OpResult>) -> impl Iterator<Item = ReadResult> {
-    results
-        .into_iter()
-        .filter_map(|result| if let OpResult::Read(read) = result { Some(read) } else { None })
+    results.into_iter().filter_map(|result| match result {
+        OpResult::Read(read) => Some(read),
+        _ => None,
+    })
 }
 
 fn parse_number(value: Option<Bytes>) -> i64 {
