@@ -51,7 +51,8 @@ fn durable_pb_survives_power_cuts() {
         let mut params = Params { is_durable: true, ..Params::from_seed(seed) };
         if seed.is_multiple_of(2) {
             // A checkpoint advances with the bytes that clients write, so small values finish few.
-            params.workload.mix.padding = (500, 40_000);
+            params.workload.mix.padding_rate = 500;
+            params.workload.mix.max_padding_bytes = 40_000;
         }
         let mut plan = power_cut_plan(seed, &params.nodes());
         // The first view needs time to form.

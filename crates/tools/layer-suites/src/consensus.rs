@@ -45,31 +45,60 @@ const COMPETING_SEEDS: u64 = 400;
 /// that repeats the run.
 pub fn check_consensus<E: ConsensusEngine>(sizes: &[u16], new_engine: fn(NodeId, &[NodeId]) -> E) {
     assert!(!sizes.is_empty(), "nothing would be checked: pass the size of at least one group");
-    let scenarios = scenarios::all().map(|(name, min, run)| (name, min, SCENARIO_SEEDS, run));
-    let random: [(_, _, _, Check<E>); 2] = [
-        ("survives random faults", 1, RANDOM_SEEDS, random_faults),
-        ("survives competing leaders", 3, COMPETING_SEEDS, competing_leaders::run),
+
+    let random_checks = [
+        Check {
+            name: "survives random faults",
+            min_size: 1,
+            seeds: RANDOM_SEEDS,
+            run: random_faults,
+        },
+        Check {
+            name: "survives competing leaders",
+            min_size: 3,
+            seeds: COMPETING_SEEDS,
+            run: competing_leaders::run,
+        },
     ];
-    for (name, min_size, seeds, check) in scenarios.into_iter().chain(random) {
-        for &size in sizes.iter().filter(|size| **size >= min_size) {
-            for seed in simulator::seed_range(seeds) {
-                let subject = Subject { params: kv::Params::new(size), new_engine };
-                if let Err(panic) = simulator::try_seed(seed, |seed| check(subject, seed)) {
-                    panic!(
-                        "{}\nfailed: a group of {size} {name}, with --seed {seed}\n\
-                         to see every event: SYNOD_SEED={seed} SYNOD_TRACE=1 cargo test {}",
-                        simulator::panic_text(&*panic),
-                        std::thread::current().name().unwrap_or_default(),
-                    );
-                }
+    for check in scenarios::all().into_iter().chain(random_checks) {
+        for &size in sizes {
+            if size >= check.min_size {
+                check.assert_passes(size, new_engine);
             }
-            println!("Test: a group of {size} {name} ... Passed");
         }
     }
 }
 
-/// One check, which gets its seed.
-type Check<E> = fn(Subject<E>, u64);
+/// One check of the suite.
+struct Check<E> {
+    /// Completes the sentence "a group of 3 ...".
+    name: &'static str,
+    /// The smallest group that the check needs.
+    min_size: u16,
+    /// The number of seeds for each size.
+    seeds: u64,
+    /// Runs the check with one seed.
+    run: fn(Subject<E>, u64),
+}
+
+impl<E> Check<E> {
+    /// Runs all seeds on a group of `size` members, and prints a line if they pass.
+    fn assert_passes(&self, size: u16, new_engine: fn(NodeId, &[NodeId]) -> E) {
+        let name = self.name;
+        for seed in simulator::seed_range(self.seeds) {
+            let subject = Subject { params: kv::Params::new(size), new_engine };
+            if let Err(panic) = simulator::try_seed(seed, |seed| (self.run)(subject, seed)) {
+                panic!(
+                    "{}\nfailed: a group of {size} {name}, with --seed {seed}\n\
+                     to see every event: SYNOD_SEED={seed} SYNOD_TRACE=1 cargo test {}",
+                    simulator::panic_text(&*panic),
+                    std::thread::current().name().unwrap_or_default(),
+                );
+            }
+        }
+        println!("Test: a group of {size} {name} ... Passed");
+    }
+}
 
 /// The parameters of a store on the core under test.
 struct Subject<E> {

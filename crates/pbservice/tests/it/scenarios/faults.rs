@@ -14,7 +14,7 @@ use layer_suites::simulation::{
 };
 use pbservice::ServerRole;
 use protocol::{NodeId, Rng, Time};
-use simulator::{Fault, SLOWDOWN};
+use simulator::{DurationRange, Fault, SLOWDOWN};
 use viewservice::PING_INTERVAL;
 
 #[test]
@@ -97,7 +97,7 @@ fn replace_primary_during_get(
     let start = cluster.world.now();
     let delay = Duration::from_secs(delay_secs);
     let client = &mut cluster.world.system.clients.all[reader];
-    client.delays.insert(NodeId(1), (delay, delay + Duration::from_millis(200)));
+    client.delays.insert(NodeId(1), DurationRange::new(delay, delay + Duration::from_millis(200)));
     client.timeout = Duration::from_secs(timeout_secs);
     cluster.submit(reader, get("a"));
 

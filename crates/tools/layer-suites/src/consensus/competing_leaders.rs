@@ -51,6 +51,13 @@ enum Change {
     Commits,
 }
 
+/// What the members do that are not connected.
+#[derive(Clone, Copy)]
+enum Others {
+    Run,
+    Pause,
+}
+
 /// How likely each move is, per mille. Each run draws its own, because some bugs show only if one
 /// move is frequent and another absent (Groce et al., *Swarm Testing*).
 struct Rates {
@@ -71,6 +78,22 @@ struct Rates {
     restart: u64,
 }
 
+impl Rates {
+    fn random(rng: &mut Rng) -> Self {
+        let mut one_of = |rates: [u64; 3]| rates[rng.below(3) as usize];
+        Self {
+            avoid: one_of([0, 600, 900]),
+            commit: one_of([0, 100, 400]),
+            idle: one_of([0, 0, 200]),
+            pause: one_of([300, 700, ALL]),
+            hold: one_of([0, 0, 150]),
+            minority: one_of([300, ALL, ALL]),
+            release: one_of([0, 100, 500]),
+            restart: one_of([0, 150, 400]),
+        }
+    }
+}
+
 struct Adversary<E: ConsensusEngine> {
     cluster: KvCluster<E>,
     rng: Rng,
@@ -89,25 +112,22 @@ pub(super) fn run<E: ConsensusEngine>(mut subject: Subject<E>, seed: u64) {
     plan.profile.delay = DurationRange::new(Duration::from_micros(200), Duration::from_millis(2));
     plan.profile.sync_latency.max = Duration::from_millis(1 << rng.below(4));
     subject.params.workload.timeout = CLIENT_TIMEOUT;
-    let mut one_of = |rates: [u64; 3]| rates[rng.below(3) as usize];
-    let rates = Rates {
-        avoid: one_of([0, 600, 900]),
-        commit: one_of([0, 100, 400]),
-        idle: one_of([0, 0, 200]),
-        pause: one_of([300, 700, ALL]),
-        hold: one_of([0, 0, 150]),
-        minority: one_of([300, ALL, ALL]),
-        release: one_of([0, 100, 500]),
-        restart: one_of([0, 150, 400]),
+    let rates = Rates::random(&mut rng);
+
+    let mut adversary = Adversary {
+        cluster: subject.start(plan),
+        rng,
+        rates,
+        statuses: vec![Status::default(); nodes.len()],
+        nodes,
+        connected: Vec::new(),
+        requests: 0,
     };
-    let cluster = subject.start(plan);
-    let statuses = vec![Status::default(); nodes.len()];
-    let (connected, requests) = Default::default();
-    let mut adversary = Adversary { cluster, rng, rates, nodes, statuses, connected, requests };
     adversary.wait_for_founding();
     for _ in 0..ROUNDS {
         adversary.round();
     }
+
     adversary.pause_all_but(adversary.nodes.clone());
     adversary.cluster.quiesce_and_verify();
 }
@@ -123,39 +143,50 @@ impl<E: ConsensusEngine> Adversary<E> {
     }
 
     fn round(&mut self) {
-        let size = if self.rng.chance(950) { self.nodes.len() / 2 + 1 } else { self.nodes.len() };
-        let avoided =
-            if self.rng.chance(self.rates.avoid) { self.connected.clone() } else { vec![] };
-        let majority = self.draw(size, &avoided);
-        let pauses_others = self.rng.chance(self.rates.pause);
-        self.connect(majority, pauses_others);
+        self.connect_random_majority();
         for (index, node) in self.nodes.clone().into_iter().enumerate() {
             if self.statuses[index].role == Role::Leader {
                 self.send_requests(node);
             }
             self.maybe_release_to(node, self.rates.release);
         }
-        let mut duration = ROUND_TIMEOUT;
-        let mut goals: &[_] = &[Change::Wins, Change::Commits];
-        if self.rng.chance(self.rates.idle) {
-            duration = self.rng.between(Duration::ZERO, duration);
-            goals = &[];
-        } else if self.rng.chance(self.rates.commit) {
-            goals = &[Change::Commits];
-        } else if self.rng.chance(150) {
-            goals = &[Change::Campaigns, Change::Commits];
-        }
-        match self.run(duration, goals) {
+
+        match self.run_until_random_goal() {
             Some((leader, Change::Wins)) if self.rng.chance(self.rates.minority) => {
                 self.reach_minority(leader);
             }
             _ if self.rng.chance(500) => self.run_briefly(),
             _ => {}
         }
+
         let mut victims = self.connected.clone();
         victims.retain(|_| self.rng.chance(self.rates.restart));
         if !victims.is_empty() {
             self.restart(victims);
+        }
+    }
+
+    /// Connects a bare majority, or rarely all members.
+    fn connect_random_majority(&mut self) {
+        let size = if self.rng.chance(950) { self.nodes.len() / 2 + 1 } else { self.nodes.len() };
+        let avoided =
+            if self.rng.chance(self.rates.avoid) { self.connected.clone() } else { vec![] };
+        let majority = self.draw(size, &avoided);
+        let others = if self.rng.chance(self.rates.pause) { Others::Pause } else { Others::Run };
+        self.connect(majority, others);
+    }
+
+    /// Draws the changes that end this round, and runs until a connected member shows one.
+    fn run_until_random_goal(&mut self) -> Option<(NodeId, Change)> {
+        if self.rng.chance(self.rates.idle) {
+            let duration = self.rng.between(Duration::ZERO, ROUND_TIMEOUT);
+            self.run(duration, &[])
+        } else if self.rng.chance(self.rates.commit) {
+            self.run(ROUND_TIMEOUT, &[Change::Commits])
+        } else if self.rng.chance(150) {
+            self.run(ROUND_TIMEOUT, &[Change::Campaigns, Change::Commits])
+        } else {
+            self.run(ROUND_TIMEOUT, &[Change::Wins, Change::Commits])
         }
     }
 
@@ -167,7 +198,7 @@ impl<E: ConsensusEngine> Adversary<E> {
     }
 
     /// Holds back all messages, except most of those between the members `connected`.
-    fn connect(&mut self, connected: Vec<NodeId>, pauses_others: bool) {
+    fn connect(&mut self, connected: Vec<NodeId>, others: Others) {
         for &from in &self.nodes {
             for &to in &self.nodes {
                 let is_open = connected.contains(&from) && connected.contains(&to);
@@ -175,7 +206,12 @@ impl<E: ConsensusEngine> Adversary<E> {
                 self.cluster.inject(Fault::Hold(from, to, rate));
             }
         }
-        self.pause_all_but(if pauses_others { connected.clone() } else { self.nodes.clone() });
+
+        let running = match others {
+            Others::Run => self.nodes.clone(),
+            Others::Pause => connected.clone(),
+        };
+        self.pause_all_but(running);
         self.connected = connected;
     }
 
@@ -192,7 +228,7 @@ impl<E: ConsensusEngine> Adversary<E> {
     /// leader may crash before its own disk has these proposals.
     fn reach_minority(&mut self, leader: NodeId) {
         let peer = self.draw(1, &[leader])[0];
-        self.connect(vec![leader, peer], true);
+        self.connect(vec![leader, peer], Others::Pause);
         if self.rng.chance(500) {
             self.cluster.inject(Fault::Hold(peer, leader, ALL));
         }
@@ -200,9 +236,11 @@ impl<E: ConsensusEngine> Adversary<E> {
         if crashes {
             self.cluster.inject(Fault::SlowDisk(leader, MINORITY_TIME));
         }
+
         self.run(MINORITY_TIME, &[]);
         self.maybe_release_to(peer, 2 * self.rates.release);
         self.run_briefly();
+
         if crashes {
             self.restart(vec![leader]);
             // The next majority should have the leader, but not the witness of its proposals.
@@ -213,20 +251,25 @@ impl<E: ConsensusEngine> Adversary<E> {
     /// With this `chance`, delivers some or all of the messages that were held back on their way to
     /// a connected member.
     fn maybe_release_to(&mut self, node: NodeId, chance: u64) {
-        if self.connected.contains(&node) && self.rng.chance(chance) {
-            let [links, rate] = [(); 2].map(|()| [400, ALL][self.rng.below(2) as usize]);
-            for &from in &self.nodes {
-                if self.rng.chance(links) {
-                    self.cluster.inject(Fault::Release(from, node, rate));
-                }
+        if !self.connected.contains(&node) || !self.rng.chance(chance) {
+            return;
+        }
+
+        let link_rate = [400, ALL][self.rng.below(2) as usize];
+        let message_rate = [400, ALL][self.rng.below(2) as usize];
+        for &from in &self.nodes {
+            if self.rng.chance(link_rate) {
+                self.cluster.inject(Fault::Release(from, node, message_rate));
             }
         }
     }
 
+    /// Restarts the `victims`, perhaps after a snapshot. All other members are paused meanwhile.
     fn restart(&mut self, victims: Vec<NodeId>) {
         let connected = self.connected.clone();
-        self.connect(Vec::new(), true);
+        self.connect(Vec::new(), Others::Pause);
         self.pause_all_but(victims.clone());
+
         if self.rng.chance(400) {
             for &node in &victims {
                 let covering = self.cluster.world.view().core(node).expect("it is up").applied();
@@ -234,6 +277,7 @@ impl<E: ConsensusEngine> Adversary<E> {
             }
             self.run(SNAPSHOT_TIME, &[]);
         }
+
         for node in victims {
             self.cluster.crash(node.0);
             self.cluster.restart(node.0);
@@ -254,9 +298,11 @@ impl<E: ConsensusEngine> Adversary<E> {
         let end = self.cluster.world.now().plus(duration);
         loop {
             let node = self.cluster.step(end)?;
-            let goal = self.observe(node).filter(|change| goals.contains(change));
-            if let Some(goal) = goal.filter(|_| self.connected.contains(&node)) {
-                return Some((node, goal));
+            if let Some(change) = self.observe(node)
+                && goals.contains(&change)
+                && self.connected.contains(&node)
+            {
+                return Some((node, change));
             }
         }
     }
@@ -265,10 +311,12 @@ impl<E: ConsensusEngine> Adversary<E> {
     fn observe(&mut self, node: NodeId) -> Option<Change> {
         let status = self.cluster.world.view().core(node)?.consensus().status();
         let old = std::mem::replace(&mut self.statuses[usize::from(node.0) - 1], status.clone());
+        if status.role == old.role && status.term == old.term {
+            let has_committed = status.role == Role::Leader && status.committed > old.committed;
+            return has_committed.then_some(Change::Commits);
+        }
+
         match status.role {
-            role if (role, status.term) == (old.role, old.term) => (role == Role::Leader
-                && status.committed > old.committed)
-                .then_some(Change::Commits),
             Role::Follower => None,
             Role::Candidate => {
                 self.maybe_release_to(node, self.rates.release);
@@ -289,7 +337,8 @@ impl<E: ConsensusEngine> Adversary<E> {
 
     /// Sends `node` a read and up to two appends, each from a new client.
     fn send_requests(&mut self, node: NodeId) {
-        for index in 0..=[0, 1, 1, 2][self.rng.below(4) as usize] {
+        let appends = [0, 1, 1, 2][self.rng.below(4) as usize];
+        for index in 0..=appends {
             self.requests += 1;
             let action =
                 if index == 0 { get("a") } else { append("a", format!("[{}]", self.requests)) };
@@ -312,7 +361,7 @@ impl<C: Consensus> Clerk<Node<C>> for SingleAttempt {
             }
             _ => unreachable!("the adversary only reads and appends"),
         };
-        Step::Send(Duration::ZERO, self.0, request)
+        Step::Send { delay: Duration::ZERO, to: self.0, request }
     }
 
     fn on_result(

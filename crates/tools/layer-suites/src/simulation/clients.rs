@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use history_checker::{Completion, Invocation};
 use protocol::{Core, NodeId, Rng, Time};
-use simulator::{FaultPlan, Io};
+use simulator::{DurationRange, FaultPlan, Io};
 
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -16,10 +16,11 @@ use crate::simulation::{
 };
 
 /// The usual latency range between a client and a node.
-const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
+const LATENCY: DurationRange =
+    DurationRange::new(Duration::from_micros(50), Duration::from_micros(300));
 /// The latency range of the few messages that are badly delayed.
-const STRAGGLER_LATENCY: (Duration, Duration) =
-    (Duration::from_millis(200), Duration::from_secs(5));
+const STRAGGLER_LATENCY: DurationRange =
+    DurationRange::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// Translates between the actions of a history and the clerk of a store.
 pub trait Clerk<C: Core> {
@@ -35,8 +36,8 @@ pub trait Clerk<C: Core> {
 
 /// A clerk's next step.
 pub enum Step<C: Core> {
-    /// Send a request to this node after a delay.
-    Send(Duration, NodeId, C::Request),
+    /// Send a request to a node after a delay.
+    Send { delay: Duration, to: NodeId, request: C::Request },
     /// The operation has completed.
     End(OperationResult),
 }
@@ -48,14 +49,18 @@ pub enum RpcResult<C: Core> {
     Timeout,
 }
 
-/// A client's index and the number of its attempt.
-pub type AttemptId = (usize, u64);
+/// Identifies one attempt of one client.
+#[derive(Clone, Copy)]
+pub struct AttemptId {
+    pub client: usize,
+    number: u64,
+}
 
 enum Event<C: Core> {
     /// This client begins its next operation.
     Begin(usize),
     /// A request arrives at a node.
-    Deliver(AttemptId, NodeId, C::Request),
+    Deliver { attempt_id: AttemptId, to: NodeId, request: C::Request },
     /// The result of an attempt reaches its client.
     Result(AttemptId, RpcResult<C>),
 }
@@ -78,7 +83,7 @@ pub struct Client<C: Core> {
     /// How long the client waits for a reply before it retries.
     pub timeout: Duration,
     /// Overrides the latency range of requests to these nodes.
-    pub delays: BTreeMap<NodeId, (Duration, Duration)>,
+    pub delays: BTreeMap<NodeId, DurationRange>,
     /// Whether all replies to this client are lost.
     pub is_dropping_replies: bool,
 }
@@ -113,16 +118,15 @@ impl<C: Core> Clients<C> {
     /// Adds a client and returns its index.
     pub fn add(&mut self, clerk: Box<dyn Clerk<C>>) -> usize {
         let WorkloadParams { abandon_rate, timeout, .. } = self.workload.params;
-        let abandon_after = Duration::from_millis(200 << self.rng.below(4));
-        let abandon_after =
-            if self.rng.chance(abandon_rate) { abandon_after } else { Duration::MAX };
-        let delays = BTreeMap::new();
+        let patience = Duration::from_millis(200 << self.rng.below(4));
+        let abandon_after = if self.rng.chance(abandon_rate) { patience } else { Duration::MAX };
+
         self.all.push(Client {
             clerk,
             attempt: 0,
             abandon_after,
             timeout,
-            delays,
+            delays: BTreeMap::new(),
             is_dropping_replies: false,
         });
         self.workload.history.add_client()
@@ -155,39 +159,50 @@ impl<C: Core> Clients<C> {
         if token == 0 {
             self.start(io);
         }
+
         match self.timers.pending.remove(&token)? {
             Event::Begin(client) => self.begin(client, io),
-            Event::Deliver(attempt_id, to, _) if hosts.down.contains(&to) => {
+            Event::Deliver { attempt_id, to, .. } if hosts.down.contains(&to) => {
                 // Usually the host refuses the connection; otherwise the attempt times out.
                 if io.rng.chance(700) {
-                    self.timers.schedule(
-                        io,
-                        LATENCY.1,
-                        Event::Result(attempt_id, RpcResult::Unreachable),
-                    );
+                    let refusal = Event::Result(attempt_id, RpcResult::Unreachable);
+                    self.timers.schedule(io, LATENCY.max, refusal);
                 }
             }
-            Event::Deliver(attempt_id, to, request) => {
+            Event::Deliver { attempt_id, to, request } => {
                 let request_id = self.add_pending(Some(attempt_id), to, io.now, request.clone());
                 io.request(Duration::ZERO, to, request_id, request);
                 return self.pending.get(&request_id);
             }
-            Event::Result((client, attempt), result) => {
-                let state = &mut self.all[client];
-                let operation =
-                    self.workload.pending(client).filter(|_| state.attempt == attempt)?;
-                let mut step = state.clerk.on_result(&operation.action, result, probes);
-                if matches!(step, Step::Send(..))
-                    && self.workload.is_overdue(client, io.now, state.abandon_after)
-                {
-                    state.clerk.give_up();
-                    probes.hit("client gave up");
-                    step = Step::End((Completion::Unknown, None));
-                }
-                self.step(client, step, io);
-            }
+            Event::Result(attempt_id, result) => self.on_result(attempt_id, result, probes, io),
         }
         None
+    }
+
+    /// Passes the result of an attempt to its client's clerk, unless the client has moved on.
+    fn on_result(
+        &mut self,
+        attempt_id: AttemptId,
+        result: RpcResult<C>,
+        probes: &mut CodeProbes,
+        io: &mut Io<C>,
+    ) {
+        let client = attempt_id.client;
+        let state = &mut self.all[client];
+        let Some(operation) = self.workload.pending(client) else { return };
+        if attempt_id.number != state.attempt {
+            return;
+        }
+
+        let mut step = state.clerk.on_result(&operation.action, result, probes);
+        if matches!(step, Step::Send { .. })
+            && self.workload.is_overdue(client, io.now, state.abandon_after)
+        {
+            state.clerk.give_up();
+            probes.hit("client gave up");
+            step = Step::End((Completion::Unknown, None));
+        }
+        self.step(client, step, io);
     }
 
     pub fn on_reply(&mut self, request_id: u64, reply: C::Reply, io: &mut Io<C>) {
@@ -197,7 +212,7 @@ impl<C: Core> Clients<C> {
             return;
         };
         if let Some(latency) = self.random_latency(pending.to, io)
-            && !self.all[attempt_id.0].is_dropping_replies
+            && !self.all[attempt_id.client].is_dropping_replies
         {
             self.timers.schedule(io, latency, Event::Result(attempt_id, RpcResult::Reply(reply)));
         }
@@ -220,22 +235,7 @@ impl<C: Core> Clients<C> {
 
     fn step(&mut self, client: usize, step: Step<C>, io: &mut Io<C>) {
         match step {
-            Step::Send(delay, to, request) => {
-                self.all[client].attempt += 1;
-                let state = &self.all[client];
-                let attempt_id = (client, state.attempt);
-                self.timers.schedule(
-                    io,
-                    delay + state.timeout,
-                    Event::Result(attempt_id, RpcResult::Timeout),
-                );
-                let Some(default_latency) = self.random_latency(to, io) else { return };
-                let latency = state
-                    .delays
-                    .get(&to)
-                    .map_or(default_latency, |range| io.rng.between(range.0, range.1));
-                self.timers.schedule(io, delay + latency, Event::Deliver(attempt_id, to, request));
-            }
+            Step::Send { delay, to, request } => self.send(client, delay, to, request, io),
             Step::End(result) => {
                 self.workload.history.end(client, io.now.0, result);
                 let pause =
@@ -245,6 +245,29 @@ impl<C: Core> Clients<C> {
         }
     }
 
+    /// Begins the next attempt of `client`, whose request leaves after `delay`.
+    fn send(
+        &mut self,
+        client: usize,
+        delay: Duration,
+        to: NodeId,
+        request: C::Request,
+        io: &mut Io<C>,
+    ) {
+        self.all[client].attempt += 1;
+        let state = &self.all[client];
+        let attempt_id = AttemptId { client, number: state.attempt };
+        let timeout = Event::Result(attempt_id, RpcResult::Timeout);
+        self.timers.schedule(io, delay + state.timeout, timeout);
+
+        let Some(default_latency) = self.random_latency(to, io) else { return };
+        let latency = match state.delays.get(&to) {
+            Some(range) => io.rng.between(range.min, range.max),
+            None => default_latency,
+        };
+        self.timers.schedule(io, delay + latency, Event::Deliver { attempt_id, to, request });
+    }
+
     /// Draws the latency of a message to or from `node`; `None` if it is lost.
     fn random_latency(&self, node: NodeId, io: &mut Io<C>) -> Option<Duration> {
         let params = if io.now < self.workload.fault_phase_end {
@@ -252,8 +275,12 @@ impl<C: Core> Clients<C> {
         } else {
             WorkloadParams::SCRIPTED
         };
-        let (min, max) = if io.rng.chance(params.stragglers) { STRAGGLER_LATENCY } else { LATENCY };
+
+        let range = if io.rng.chance(params.stragglers) { STRAGGLER_LATENCY } else { LATENCY };
         let loss = self.loss_by_node.get(&node).unwrap_or(&params.loss);
-        (!io.rng.chance(*loss)).then(|| io.rng.between(min, max))
+        if io.rng.chance(*loss) {
+            return None;
+        }
+        Some(io.rng.between(range.min, range.max))
     }
 }

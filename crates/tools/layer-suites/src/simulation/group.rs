@@ -92,7 +92,11 @@ impl Stopwatch for RandomStopwatch {
     fn restart(&mut self) {}
 
     fn elapsed(&mut self) -> Duration {
-        Duration::from_millis(if self.rng.chance(self.rate) { 20 << self.rng.below(4) } else { 0 })
+        if self.rng.chance(self.rate) {
+            Duration::from_millis(20 << self.rng.below(4))
+        } else {
+            Duration::ZERO
+        }
     }
 }
 
@@ -112,11 +116,17 @@ pub struct ReplicaGroup<E = MultiPaxos> {
 
 impl<E: ConsensusEngine> ReplicaGroup<E> {
     pub fn new(params: &GroupParams, members: Vec<NodeId>, protocol: Box<dyn Protocol<E>>) -> Self {
-        let (snapshots, checker) = Default::default();
-        let timers = Timers::new(members[0].0.into());
-        let params = params.clone();
-        let founders = members.clone();
-        Self { params, founders, members, membership: 0, protocol, snapshots, checker, timers }
+        Self {
+            params: params.clone(),
+            founders: members.clone(),
+            // No other group has this node, so the tokens of the timers are unique.
+            timers: Timers::new(members[0].0.into()),
+            members,
+            membership: 0,
+            protocol,
+            snapshots: SimSnapshots::default(),
+            checker: ReplicaChecker::default(),
+        }
     }
 
     /// Recovers a replica from its log and its newest snapshot, or from `empty` if it has none.
@@ -133,12 +143,16 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             }
             None => Restored::initial(empty),
         };
+
+        // A spare node starts without knowing any member.
         let founders = if self.founders.contains(&me) { &self.founders[..] } else { &[] };
         let engine = self.protocol.engine(me, founders);
-        let records =
-            self.protocol.earlier_records(me, founders).into_iter().chain(records).collect();
-        let core = engine.recover(seed, restored.applied, records);
-        let core = core.unwrap_or_else(|error| panic!("progress: {me} cannot restart: {error}"));
+        let mut all_records = self.protocol.earlier_records(me, founders);
+        all_records.extend(records);
+        let core = engine
+            .recover(seed, restored.applied, all_records)
+            .unwrap_or_else(|error| panic!("progress: {me} cannot restart: {error}"));
+
         let config = paxosrsm::core::Config { me, snapshot_bytes: self.params.snapshot_bytes };
         let stopwatch = RandomStopwatch { rng: Rng::new(seed), rate: self.params.slow_call_rate };
         Replica::new(config, core, restored).with_stopwatch(stopwatch)
@@ -157,20 +171,21 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         probes: &mut CodeProbes,
         io: &mut Io<Node<E>>,
     ) {
-        let issuer = (node, hosts.incarnations[&node]);
-        let (delay, queue) = match output {
+        match output {
             Output::Job(job) => {
                 if matches!(job, Job::Save { .. } | Job::Verify { .. } | Job::Decode(..)) {
                     self.checker.on_write_started(node);
                 }
-                self.snapshots.submit(issuer, job, &self.params, &mut io.rng)
+                let queue = QueueId::of(&job, node, hosts.incarnations[&node]);
+                let delay = self.snapshots.submit(queue, job, &self.params, &mut io.rng);
+                self.timers.schedule(io, delay, queue);
             }
             Output::Applied { index, commands, applied_hash } => {
-                return self.checker.on_applied(node, index, commands, applied_hash);
+                self.checker.on_applied(node, index, commands, applied_hash);
             }
             Output::SnapshotInstalled(upto) => {
                 probes.hit("snapshot installed from a peer");
-                return self.checker.on_installed(node, upto);
+                self.checker.on_installed(node, upto);
             }
             Output::Stopped(reason) => panic!("durability: {node} has stopped: {reason:?}"),
             Output::Membership { membership, .. } => {
@@ -178,15 +193,13 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                     self.members = membership.members().map(|(node, _)| node).collect();
                     self.membership = membership.number;
                 }
-                return;
             }
             Output::Notice(Level::ERROR, text) => panic!("agreement: {node} reports that {text}"),
             Output::Notification(_)
             | Output::Notice(..)
             | Output::Leader(_)
-            | Output::Executed { .. } => return,
-        };
-        self.timers.schedule(io, delay, queue);
+            | Output::Executed { .. } => {}
+        }
     }
 
     /// Runs a job of the snapshot worker, unless the node has crashed since it submitted the job.
@@ -199,29 +212,32 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         io: &mut Io<Node<E>>,
     ) {
         let Some(queue) = self.timers.pending.remove(&token) else { return };
-        let (node, incarnation) = queue.issuer;
-        if hosts.incarnations[&node] != incarnation || hosts.down.contains(&node) {
+        let node = queue.node;
+        if hosts.incarnations[&node] != queue.incarnation || hosts.down.contains(&node) {
             return;
         }
-        match hosts.remaining_pause(node, io.now) {
-            // Wait out the pause here: the simulator would deliver a queued request even if the
-            // node crashed and restarted in the meantime.
-            Some(pause) => self.timers.schedule(io, pause, queue),
-            None => {
-                let result = self.snapshots.run_next::<M>(queue, &self.params, probes, &mut io.rng);
-                let Some(result) = result else { return };
-                let request_id = match result {
-                    JobResult::Saved(upto, _) | JobResult::Restored(upto, _) => {
-                        WRITE_REQUEST_ID_BASE + upto.0
-                    }
-                    JobResult::Verified(..) | JobResult::Damaged(_) | JobResult::Failed(_) => {
-                        WRITE_REQUEST_ID_BASE
-                    }
-                    _ => 0,
-                };
-                io.request(Duration::ZERO, node, request_id, Request::JobDone(result));
-            }
+
+        // Wait out a pause here: the simulator would deliver a queued request even if the node
+        // crashed and restarted in the meantime.
+        if let Some(pause) = hosts.remaining_pause(node, io.now) {
+            self.timers.schedule(io, pause, queue);
+            return;
         }
+
+        let Some(result) = self.snapshots.run_next::<M>(queue, &self.params, probes, &mut io.rng)
+        else {
+            return;
+        };
+        let request_id = match result {
+            JobResult::Saved(upto, _) | JobResult::Restored(upto, _) => {
+                WRITE_REQUEST_ID_BASE + upto.0
+            }
+            JobResult::Verified(..) | JobResult::Damaged(_) | JobResult::Failed(_) => {
+                WRITE_REQUEST_ID_BASE
+            }
+            _ => 0,
+        };
+        io.request(Duration::ZERO, node, request_id, Request::JobDone(result));
     }
 
     /// Checks that a message reveals nothing that is not durable at its sender.
@@ -243,14 +259,17 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                 probes.hit("forwarded to the leader");
             }
             Action::Send { to, request: Request::Chunk(chunk), .. } => {
-                self.checker.on_chunk_request((node, *to), *chunk, probes);
+                self.checker.on_chunk_request(node, *to, *chunk, probes);
             }
             Action::Reply { reply: Reply::Chunk(chunk), .. } => {
                 self.checker.on_chunk_served(node, chunk.total);
             }
             Action::Reply { request_id, .. } if request_id / WRITE_REQUEST_ID_BASE == 1 => {
-                let upto = request_id - WRITE_REQUEST_ID_BASE;
-                self.checker.on_write_ended(node, (upto > 0).then_some(Slot(upto)));
+                let new_snapshot = match request_id - WRITE_REQUEST_ID_BASE {
+                    0 => None,
+                    upto => Some(Slot(upto)),
+                };
+                self.checker.on_write_ended(node, new_snapshot);
             }
             _ => {}
         }
@@ -271,9 +290,10 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         if applied < replica.delivered() {
             probes.hit("entry waited for a slow state machine");
         }
-        self.protocol.check_core((node, core), replica.delivered(), view.durable(node), probes)?;
+
+        self.protocol.check_core(node, core, replica.delivered(), view.durable(node), probes)?;
         let status = core.status();
-        self.checker.check((node, applied, status.floor), &self.params, &self.snapshots, probes)?;
+        self.checker.check(node, applied, status.floor, &self.params, &self.snapshots, probes)?;
         Ok(self.checker.track_leader(node, &status))
     }
 
@@ -291,23 +311,26 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         &self,
         view: &ClusterView<'_, Node<E>>,
     ) -> CheckResult {
-        let id = self.leader(view);
-        let leader = id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
-        let state = |core: &Node<E>| {
-            let machine =
-                core.machine::<M>().ok_or("a replica is applying an entry or decoding a snapshot");
-            machine.map(|machine| (SavedState::of(machine), core.applied_hash()))
+        let leader_id = self.leader(view);
+        let leader = leader_id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
+        let state = |core: &Node<E>| match core.machine::<M>() {
+            Some(machine) => Ok((SavedState::of(machine), core.applied_hash())),
+            None => Err("a replica is applying an entry or decoding a snapshot"),
         };
+
         for node in &self.members {
             let core = view.core(*node).ok_or("a replica is down")?;
             if self.protocol.has_pending_commands(core.consensus()) {
                 return Err(format!("{node} has pending commands"));
             }
+
             let applied = core.applied().0;
             let end = self.checker.log.len() as u64;
-            if core.consensus().leader() != id || applied != end || core.delivered().0 != end {
+            if core.consensus().leader() != leader_id || applied != end || core.delivered().0 != end
+            {
                 return Err(format!("{node} has {applied} of {end} entries, or follows no leader"));
             }
+
             self.checker.check_quiescent(*node, &self.params)?;
             if leader.applied() == core.applied() {
                 simulator::assert_same!(

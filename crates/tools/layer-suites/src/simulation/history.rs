@@ -23,8 +23,9 @@ pub struct OperationMix {
     pub keys: u64,
     /// The share of gets, per mille.
     pub read_rate: u64,
-    /// The share of values that are padded, per mille, and the maximum padding in bytes.
-    pub padding: (u64, u64),
+    /// The share of values that are padded, per mille.
+    pub padding_rate: u64,
+    pub max_padding_bytes: u64,
     /// The share of writes that put a value of 1 MiB, per mille.
     pub large_rate: u64,
     /// Whether the store has compare-and-swap.
@@ -32,8 +33,14 @@ pub struct OperationMix {
 }
 
 impl OperationMix {
-    pub const DEFAULT: Self =
-        Self { keys: 8, read_rate: 300, padding: (0, 0), large_rate: 0, has_cas: true };
+    pub const DEFAULT: Self = Self {
+        keys: 8,
+        read_rate: 300,
+        padding_rate: 0,
+        max_padding_bytes: 0,
+        large_rate: 0,
+        has_cas: true,
+    };
 
     pub fn key(number: u64) -> Vec<u8> {
         format!("k{number}").into_bytes()
@@ -79,6 +86,7 @@ impl History {
         let key_number = rng.below(mix.keys);
         let key = OperationMix::key(key_number);
         let mut value = format!("[{}]", self.started + 1).into_bytes();
+
         if rng.chance(mix.read_rate) {
             return Invocation::Get { key };
         }
@@ -91,9 +99,11 @@ impl History {
         if key_number.is_multiple_of(2) {
             return Invocation::Append { key, value };
         }
-        if rng.chance(mix.padding.0) {
+
+        if rng.chance(mix.padding_rate) {
             // Pad in front, because the checker splits values after each `]`.
-            value = [vec![b'x'; rng.below(mix.padding.1) as usize], value].concat();
+            let padding = vec![b'x'; rng.below(mix.max_padding_bytes) as usize];
+            value = [padding, value].concat();
         }
         match rng.below(8) {
             0 => Invocation::Delete { key },
@@ -129,8 +139,9 @@ impl History {
             }
             _ => {}
         }
+
         client.last_outcome = Some(outcome.clone());
-        let return_time = (outcome != Completion::Unknown).then_some(now);
+        let return_time = if outcome == Completion::Unknown { None } else { Some(now) };
         self.completed.push(Operation { return_time, outcome, version, ..pending });
     }
 
@@ -156,9 +167,14 @@ pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> O
         match &operation.action {
             Invocation::Append { key, .. } => appends.entry(key).or_default().push(operation),
             Invocation::Get { .. } => {}
-            _ => overwritten.extend(operation.key()),
+            _ => {
+                if let Some(key) = operation.key() {
+                    overwritten.insert(key);
+                }
+            }
         }
     }
+
     for (key, appends) in appends.iter().filter(|(key, _)| !overwritten.contains(*key)) {
         if let Err(violation) = check_appends(&value(key).unwrap_or_default(), b']', appends) {
             trace_key(operations, key, u64::MAX);
@@ -190,9 +206,9 @@ pub fn assert_linearizable(operations: &[Operation]) {
 /// after the run, so the simulator's latest events have nothing to do with the violation.
 fn trace_key(operations: &[Operation], key: &[u8], end: u64) {
     simulator::begin_run();
-    let mut shown: Vec<_> = operations.iter().filter(|it| it.key() == Some(key)).collect();
-    shown.sort_by_key(|it| it.call_time);
-    for operation in shown.iter().take_while(|it| it.call_time <= end) {
+    let mut shown: Vec<_> = operations.iter().filter(|op| op.key() == Some(key)).collect();
+    shown.sort_by_key(|op| op.call_time);
+    for operation in shown.iter().take_while(|op| op.call_time <= end) {
         let time = Time(operation.call_time).to_string();
         simulator::event!("{time:>12}  {}: {operation}", key.escape_ascii());
     }

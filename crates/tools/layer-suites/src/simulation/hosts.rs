@@ -36,16 +36,16 @@ pub struct Hosts {
     /// How often each node has started.
     pub incarnations: BTreeMap<NodeId, u64>,
     pub down: BTreeSet<NodeId>,
+    /// Each fault with its time.
     pub faults: Vec<(Time, Fault)>,
     fault_phase_end: Time,
 }
 
 impl Hosts {
     pub fn new(plan: &FaultPlan) -> Self {
-        let (incarnations, down) = Default::default();
         Self {
-            incarnations,
-            down,
+            incarnations: BTreeMap::new(),
+            down: BTreeSet::new(),
             faults: plan.faults.clone(),
             fault_phase_end: plan.fault_phase_end,
         }
@@ -66,7 +66,7 @@ impl Hosts {
             _ => None,
         })?;
         let until = latest.min(self.fault_phase_end);
-        (until > now).then(|| until.since(now))
+        if until > now { Some(until.since(now)) } else { None }
     }
 
     pub fn has_slow_disk(&self, node: NodeId, now: Time) -> bool {

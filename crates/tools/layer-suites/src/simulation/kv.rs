@@ -24,6 +24,7 @@ use simulator::{
     observation::Presenter,
 };
 
+use crate::saved_state::SavedState;
 use crate::simulation::{
     clients::Clients,
     code_probes::CodeProbes,
@@ -101,6 +102,7 @@ impl<E: ConsensusEngine> KvStore<E> {
         let clients = Clients::new(params.workload, plan);
         let hosts = Hosts::new(plan);
         let mut kv = Self { params, group, probes: CodeProbes::default(), clients, hosts };
+
         for _ in 0..kv.params.workload.clients {
             let rng = &mut kv.clients.rng;
             let pinned_to = nodes[rng.below(nodes.len() as u64) as usize];
@@ -145,7 +147,8 @@ impl<E: ConsensusEngine> SimStore for KvStore<E> {
     fn verify(world: &World<Self>) -> CodeProbes {
         let (probes, machine) = replay(&world.system);
         let operations = world.system.workload().history.operations();
-        assert_appended_once(&operations, &|key| Some(machine.service().get(key)?.0.clone()));
+        let final_value = |key: &[u8]| machine.service().get(key).map(|(value, _)| value.clone());
+        assert_appended_once(&operations, &final_value);
         assert_linearizable(&operations);
         probes
     }
@@ -157,25 +160,32 @@ pub fn replay<E: ConsensusEngine>(kv: &KvStore<E>) -> (CodeProbes, Sessions<Stor
     let mut machine = kv.params.new_machine();
     let mut answered = BTreeSet::new();
     let mut snapshots = kv.group.snapshots.all_snapshots().peekable();
+
     for (end, entry) in (1..).zip(&kv.group.checker.log) {
-        probes.add("gap filled with a no-op", entry.commands.is_empty().into());
+        if entry.commands.is_empty() {
+            probes.hit("gap filled with a no-op");
+        }
         for bytes in &entry.commands {
             probes.add("command byte", bytes.len() as u64);
-            let command = sessions::Command::<Command>::decode(bytes);
-            let command = command.expect("validity: a committed command was proposed");
+            let command = sessions::Command::<Command>::decode(bytes)
+                .expect("validity: a committed command was proposed");
             let id = match &command {
                 sessions::Command::Execute { client, seq, .. } => Some((*client, *seq)),
                 _ => None,
             };
             let is_done = matches!(machine.apply(command), sessions::Response::Done(_));
-            if is_done && id.is_some_and(|id| !answered.insert(id)) {
+            if is_done
+                && let Some(id) = id
+                && !answered.insert(id)
+            {
                 probes.hit("retry answered from the session");
             }
         }
+
         if let Some((_, snapshot)) = snapshots.next_if(|(upto, _)| upto.0 == end) {
-            let saved = Restored::<Sessions<Store>>::from_snapshot(snapshot);
-            let saved = saved.expect("a valid snapshot").machine;
-            let [saved, replayed] = [&saved, &machine].map(crate::saved_state::SavedState::of);
+            let restored = Restored::<Sessions<Store>>::from_snapshot(snapshot);
+            let saved = SavedState::of(&restored.expect("a valid snapshot").machine);
+            let replayed = SavedState::of(&machine);
             simulator::assert_same!(
                 saved,
                 replayed,
@@ -183,6 +193,7 @@ pub fn replay<E: ConsensusEngine>(kv: &KvStore<E>) -> (CodeProbes, Sessions<Stor
             );
         }
     }
+
     assert!(snapshots.next().is_none(), "apply order: a snapshot covers entries that do not exist");
     (probes, machine)
 }
@@ -207,15 +218,12 @@ impl<E: ConsensusEngine> SystemUnderTest for KvStore<E> {
     }
 
     fn full_state(&self, core: &Self::Core) -> String {
-        format!(
-            "{} {:?}",
-            self.group.protocol.state(core.consensus(), true),
-            core.machine::<Sessions<Store>>()
-        )
+        let state = self.group.protocol.full_state(core.consensus());
+        format!("{state} {:?}", core.machine::<Sessions<Store>>())
     }
 
     fn idempotent_state(&self, core: &Self::Core) -> String {
-        let state = self.group.protocol.state(core.consensus(), false);
+        let state = self.group.protocol.idempotent_state(core.consensus());
         format!("{state} {:?} {}", core.applied(), core.applied_hash())
     }
 
@@ -250,10 +258,7 @@ impl<E: ConsensusEngine> SystemUnderTest for KvStore<E> {
     fn on_timer(&mut self, token: u64, io: &mut Io<Self::Core>) {
         self.group.on_timer::<Sessions<Store>>(token, &self.hosts, &mut self.probes, io);
         if let Some(delivered) = self.clients.on_timer(token, &self.hosts, &mut self.probes, io)
-            && matches!(
-                delivered.request,
-                Request::Client(paxosrsm::message::ClientRequest { is_command: false, .. })
-            )
+            && matches!(&delivered.request, Request::Client(request) if !request.is_command)
         {
             self.group.protocol.on_read(delivered.to);
         }
@@ -278,8 +283,9 @@ impl<E: ConsensusEngine> SystemUnderTest for KvStore<E> {
         view: &ClusterView<'_, Self::Core>,
     ) -> CheckResult {
         let deposed = self.group.check(node, view, &mut self.probes)?;
-        if deposed
-            .is_some_and(|old| view.core(old).is_some() && self.hosts.has_slow_disk(old, view.now))
+        if let Some(old) = deposed
+            && view.core(old).is_some()
+            && self.hosts.has_slow_disk(old, view.now)
         {
             self.probes.hit("leader with a slow disk replaced");
         }

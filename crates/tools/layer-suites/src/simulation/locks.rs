@@ -61,10 +61,8 @@ impl LockService {
     pub fn add_client(&mut self) -> usize {
         let clerk =
             paxosrsm::clerk::Clerk::new(self.params.nodes(), self.clients.rng.next_u64(), 0);
-        let owner = None;
-        let seq = SeqNum(0);
-        let lease = self.params.lease;
-        self.clients.add(Box::new(Session { clerk, owner, seq, lease }))
+        let session = Session { clerk, owner: None, seq: SeqNum(0), lease: self.params.lease };
+        self.clients.add(Box::new(session))
     }
 }
 
@@ -160,11 +158,13 @@ impl SystemUnderTest for LockService {
 
     fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Node>) -> CheckResult {
         self.group.check(node, view, &mut self.probes)?;
+
         let Some(machine) = view.core(node).and_then(Replica::machine::<LockStateMachine>) else {
             return Ok(());
         };
         for lock in machine.state().view().locks {
-            let holders: Vec<_> = lock.holders.iter().map(|it| (it.owner, it.mode)).collect();
+            let holders: Vec<_> =
+                lock.holders.iter().map(|holder| (holder.owner, holder.mode)).collect();
             if holders.len() > 1 && holders.iter().any(|(_, mode)| *mode == LockMode::X) {
                 return Err(format!("mutual exclusion: {} is held by {holders:?}", lock.name));
             }
@@ -188,26 +188,31 @@ struct Session {
 }
 
 impl Session {
+    /// Begins the request for `action`, or opens the session if that must come first.
     fn request(&mut self, action: &Invocation) -> Attempt {
-        let command = match (self.owner, action) {
-            (None, _) => Command::Open { options: OwnerOptions::session(self.lease), nonce: 0 },
-            (Some(owner), Invocation::Get { .. }) => {
-                return self.clerk.query(Query::Renew(owner).to_bytes());
-            }
-            (Some(owner), _) => {
-                self.seq.0 += 1;
-                let request_id = LockRequestId { owner, seq: self.seq };
-                let name = Name(lock_name(action).to_vec().into());
-                match mode_of(action) {
-                    Some(mode) => Command::Acquire(Acquire {
-                        request_id,
-                        specs: vec![LockSpec { name, mode }],
-                        wait_policy: WaitPolicy::Timeout(self.lease),
-                    }),
-                    None => Command::Release(Release { request_id, name, token: None }),
-                }
-            }
+        let Some(owner) = self.owner else {
+            return self
+                .submit(Command::Open { options: OwnerOptions::session(self.lease), nonce: 0 });
         };
+        if let Invocation::Get { .. } = action {
+            return self.clerk.query(Query::Renew(owner).to_bytes());
+        }
+
+        self.seq.0 += 1;
+        let request_id = LockRequestId { owner, seq: self.seq };
+        let name = Name(lock_name(action).to_vec().into());
+        let command = match mode_of(action) {
+            Some(mode) => Command::Acquire(Acquire {
+                request_id,
+                specs: vec![LockSpec { name, mode }],
+                wait_policy: WaitPolicy::Timeout(self.lease),
+            }),
+            None => Command::Release(Release { request_id, name, token: None }),
+        };
+        self.submit(command)
+    }
+
+    fn submit(&mut self, command: Command) -> Attempt {
         self.clerk.submit_without_session(LogEntry::Client(command).to_bytes())
     }
 }
@@ -243,16 +248,18 @@ impl Clerk<Node> for Session {
         result: RpcResult<Node>,
         probes: &mut CodeProbes,
     ) -> Step<Node> {
-        let reply = match self.clerk.on_result(match result {
+        let attempt_result = match result {
             RpcResult::Reply(reply) => reply.into(),
             RpcResult::Unreachable => AttemptResult::Unreachable,
             RpcResult::Timeout => AttemptResult::NoReply,
-        }) {
+        };
+        let reply = match self.clerk.on_result(attempt_result) {
             NextStep::Retry(next) => return send(next),
             NextStep::Done(bytes) => LockServiceReply::decode(&bytes).expect("a reply"),
             NextStep::Error(_) => return Step::End((Completion::Fail, None)),
             NextStep::OutcomeUnknown => return Step::End((Completion::Unknown, None)),
         };
+
         let done = Completion::Ok(ReturnValue::Done);
         let LockServiceReply::Outcome(reply) = reply else { return Step::End((done, None)) };
         match (reply, self.owner) {
@@ -266,10 +273,13 @@ impl Clerk<Node> for Session {
                 send(self.clerk.query(query.to_bytes()))
             }
             (lockmgr::Reply::Refused(refusal), _) => {
-                probes.add("deadlock broken", matches!(refusal, Refusal::Deadlock(_)).into());
-                if let Refusal::UnknownOwner(_) = refusal {
-                    probes.hit("lease expired");
-                    self.owner = None;
+                match refusal {
+                    Refusal::Deadlock(_) => probes.hit("deadlock broken"),
+                    Refusal::UnknownOwner(_) => {
+                        probes.hit("lease expired");
+                        self.owner = None;
+                    }
+                    _ => {}
                 }
                 Step::End((Completion::Fail, None))
             }
@@ -283,5 +293,5 @@ impl Clerk<Node> for Session {
 }
 
 fn send(next: Attempt) -> Step<Node> {
-    Step::Send(next.delay, next.to, Request::Client(next.request))
+    Step::Send { delay: next.delay, to: next.to, request: Request::Client(next.request) }
 }

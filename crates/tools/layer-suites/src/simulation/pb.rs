@@ -70,6 +70,7 @@ impl PbStore {
                 .with_checkpoint_interval(self.params.view_checkpoint_interval);
             return Node::Service(Box::new(service));
         }
+
         Node::recover_server(self.params.server_config(node), records)
     }
 
@@ -166,12 +167,16 @@ impl SystemUnderTest for PbStore {
         self.hosts.on_start(node, &mut self.probes);
         let is_restart = self.hosts.incarnations[&node] > 1;
         self.disks.apply_durable(node, &records);
+
         // A server logs its view at the end of each checkpoint.
         let was_checkpointing = records
             .iter()
             .rev()
-            .take_while(|(_, it)| !matches!(it, Record::Server(pbservice::Record::ViewAdopted(_))))
+            .take_while(|(_, record)| {
+                !matches!(record, Record::Server(pbservice::Record::ViewAdopted(_)))
+            })
             .any(|(_, record)| matches!(record, Record::Server(pbservice::Record::Checkpoint(_))));
+
         let core = self.recover_node(node, records);
         match &core {
             Node::Server(server) => {
@@ -275,8 +280,9 @@ impl SystemUnderTest for PbStore {
 
     fn on_timer(&mut self, token: u64, io: &mut Io<Node>) {
         let delivered = self.clients.on_timer(token, &self.hosts, &mut self.probes, io);
-        self.view_service_requests +=
-            u64::from(delivered.is_some_and(|request| request.to == SERVICE_NODE));
+        if delivered.is_some_and(|request| request.to == SERVICE_NODE) {
+            self.view_service_requests += 1;
+        }
     }
 
     fn on_crash(&mut self, node: NodeId) {
@@ -292,6 +298,7 @@ impl SystemUnderTest for PbStore {
     ) -> CheckResult {
         // This action may truncate the log, so read the records first.
         self.disks.apply_durable(node, durable);
+
         match action {
             Action::Send { request: Request::Forward(forward), .. } => {
                 self.checker.check_forward(forward, &mut self.probes)
@@ -347,11 +354,15 @@ impl SystemUnderTest for PbStore {
         if self.is_data_lost(nodes) {
             // The clients can never finish. Run on for a while to catch a server that replies
             // without the data.
-            let is_quiet = nodes.now.since(self.checker.last_reply_at) >= DATA_LOSS_QUIET_PERIOD;
-            return if is_quiet { Ok(()) } else { Err("the last copy of the data is lost".into()) };
+            if nodes.now.since(self.checker.last_reply_at) < DATA_LOSS_QUIET_PERIOD {
+                return Err("the last copy of the data is lost".into());
+            }
+            return Ok(());
         }
+
         self.clients.workload.check_quiescent()?;
-        quiescent_primary(nodes).map(drop)
+        quiescent_primary(nodes)?;
+        Ok(())
     }
 }
 
@@ -371,9 +382,11 @@ fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica
             Node::Service(_) => None,
         })
         .collect();
-    if !state.is_acknowledged || state.view.backup.is_none() && servers.len() > 1 {
+
+    if !state.is_acknowledged || (state.view.backup.is_none() && servers.len() > 1) {
         return Err(format!("{} has no acknowledged backup", state.view));
     }
+
     let find = |expected: &Option<viewservice::MemberAddr>| {
         let expected = expected.as_ref().map(|server| server.member)?;
         servers.iter().find(|server| server.member() == Some(expected)).copied()
@@ -389,21 +402,27 @@ fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica
     if primary.role() != role {
         return Err(format!("the primary is {:?}", primary.role()));
     }
+
     if state.view.backup.is_some() {
         let Some(backup) = find(&state.view.backup) else {
             return Err(format!("the backup of {} is not running", state.view));
         };
-        let last = primary.last_position();
-        let forwarded = primary.acked_position();
-        if last != forwarded || backup.last_position() != last {
-            return Err("the backup has not caught up".into());
-        }
-        if backup.state() != primary.state() {
-            let difference = simulator::difference(backup.state(), primary.state());
-            return Err(format!(
-                "stream agreement: primary and backup differ at quiescence\n{difference}"
-            ));
-        }
+        check_caught_up(primary, backup)?;
     }
     Ok(primary)
+}
+
+/// Checks that `backup` has acknowledged the whole stream, and has the state of `primary`.
+fn check_caught_up(primary: &Replica, backup: &Replica) -> CheckResult {
+    let last = primary.last_position();
+    if primary.acked_position() != last || backup.last_position() != last {
+        return Err("the backup has not caught up".into());
+    }
+    if backup.state() != primary.state() {
+        let difference = simulator::difference(backup.state(), primary.state());
+        return Err(format!(
+            "stream agreement: primary and backup differ at quiescence\n{difference}"
+        ));
+    }
+    Ok(())
 }

@@ -56,7 +56,8 @@ pub(crate) fn entries<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     let mut lines: Vec<_> = pairs.map(line).collect();
     lines.sort();
     if lines.len() > MAX_SHOWN_KEYS {
-        lines.splice(MAX_SHOWN_KEYS.., ["…".into()]);
+        lines.truncate(MAX_SHOWN_KEYS);
+        lines.push("…".into());
     }
     lines
 }
@@ -103,5 +104,6 @@ pub(crate) fn client_views(
 
 /// Returns the name of the client that waits for the reply to `request_id`.
 pub(crate) fn sender<C: Core>(clients: &Clients<C>, request_id: u64) -> Option<String> {
-    Some(client_name(clients.pending.get(&request_id)?.attempt_id?.0))
+    let attempt_id = clients.pending.get(&request_id)?.attempt_id?;
+    Some(client_name(attempt_id.client))
 }

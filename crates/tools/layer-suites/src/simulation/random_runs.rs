@@ -44,27 +44,32 @@ pub fn run<S: SimStore>(params: &dyn StoreParams<Store = S>, plan: FaultPlan) ->
             (cluster.quiesce_and_verify(), cluster.world.hash())
         }))
     };
-    attempt(&plan).unwrap_or_else(|failure| {
-        if simulator::is_replay() && !simulator::is_tracing() && !simulator::is_recording() {
-            println!("{params:?}");
-            shrink(plan, &|plan| {
-                let message = simulator::panic_text(&*attempt(plan).err()?);
-                // A failure message starts with the name of the violated invariant.
-                message.split([':', '\n']).next().map(str::to_owned)
-            });
-        }
-        panic::resume_unwind(failure)
-    })
+    let failure = match attempt(&plan) {
+        Ok(summary) => return summary,
+        Err(failure) => failure,
+    };
+
+    if simulator::is_replay() && !simulator::is_tracing() && !simulator::is_recording() {
+        println!("{params:?}");
+        shrink(plan, &|plan| {
+            let message = simulator::panic_text(&*attempt(plan).err()?);
+            // A failure message starts with the name of the violated invariant.
+            message.split([':', '\n']).next().map(str::to_owned)
+        });
+    }
+    panic::resume_unwind(failure)
 }
 
 /// Prints the smallest plan found that violates the same invariant as `plan`. `violation` runs a
 /// plan and returns the name of the violated invariant.
 fn shrink(plan: FaultPlan, violation: &dyn Fn(&FaultPlan) -> Option<String>) {
+    // Most of these runs panic, and their messages would bury the result.
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let original = violation(&plan);
     let plan = simulator::shrink(plan, MAX_SHRINK_RUNS, |plan| violation(plan) == original);
     panic::set_hook(hook);
+
     println!("{:?}\nthese faults suffice to reproduce the failure:", plan.profile);
     for (at, fault) in &plan.faults {
         println!("{:>12}  {fault:?}", at.to_string());
@@ -87,14 +92,20 @@ pub fn run_seeds(
     if simulator::is_replay() {
         return runs;
     }
+
     let runs_reaching =
         |label, min| runs.iter().filter(|(probes, _)| probes.count(label) >= min).count();
     for (label, min) in [("event", 2000), ("acknowledged", 50)] {
         let choice = format!("half of the runs count `{label}` at least {min} times");
         simulator::assert_choice(runs_reaching(label, min) >= enough_runs(runs.len()), &choice);
     }
-    let long_delay = (runs.len() >= RUNS_FOR_LONG_DELAY).then_some(&LONG_DELAY_PROBE);
-    for label in COMMON_PROBES.iter().chain(long_delay).chain(required_probes) {
+
+    let mut labels = COMMON_PROBES.to_vec();
+    if runs.len() >= RUNS_FOR_LONG_DELAY {
+        labels.push(LONG_DELAY_PROBE);
+    }
+    labels.extend(required_probes);
+    for label in labels {
         println!("{:>6} runs: {label}", runs_reaching(label, 1));
         assert!(!simulator::is_soak() || runs_reaching(label, 1) > 0, "never reached: {label}");
     }

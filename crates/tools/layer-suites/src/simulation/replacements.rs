@@ -15,7 +15,7 @@ use paxosrsm::{
     message::Request,
 };
 use protocol::{NodeId, Rng, Time};
-use simulator::{ClusterView, FaultPlan};
+use simulator::{ClusterView, DurationRange, FaultPlan};
 
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -27,7 +27,8 @@ use crate::simulation::{
 
 const FAULT_PHASE: Duration = Duration::from_secs(20);
 /// The range of the time between two lost disks of a group.
-const LOSS_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(5));
+const LOSS_INTERVAL: DurationRange =
+    DurationRange::new(Duration::from_secs(2), Duration::from_secs(5));
 const SPARES: u16 = 6;
 /// The time between two steps of an operator.
 pub const STEP_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,11 +48,13 @@ pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str
     if simulator::is_replay() {
         return;
     }
+
     let runs_reaching = |label, min| runs.iter().filter(|run| run.count(label) >= min).count();
     let served: Vec<_> = runs.iter().map(|run| run.count(SERVED_PROBE)).collect();
     println!("{served:?}: {SERVED_PROBE}");
     let enough = if simulator::is_shallow() { 1 } else { runs.len() / 2 + 1 };
     assert!(runs_reaching(SERVED_PROBE, 3) >= enough, "too few replacements");
+
     let common =
         ["leader lost its disk", "all founders replaced", "snapshot installed from a peer"];
     for label in common.iter().chain(required_probes) {
@@ -62,14 +65,17 @@ pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str
 }
 
 pub fn run_kv(seed: u64) -> CodeProbes {
-    let (mut params, _) = kv::random_run::setup_with(seed, Some([3, 3, 3, 5][seed as usize % 4]));
+    let replicas = [3, 3, 3, 5][seed as usize % 4];
+    let (mut params, _) = kv::random_run::setup_with(seed, Some(replicas));
     params.has_local_reads = seed % 3 == 2;
     // A client that knows a single server is lost with it. No session is evicted, so the plan may
     // duplicate messages.
     params.pinned_rate = 0;
     params.max_sessions = 131_072;
-    (params.group.spares, params.workload) = (SPARES, workload(params.workload));
+    params.group.spares = SPARES;
+    params.workload = workload(params.workload);
     params.group.election_timeout = Some(Duration::from_millis(80 << (seed % 3)));
+
     let plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
     run(&params, &[params.nodes()], plan)
 }
@@ -87,9 +93,11 @@ pub fn run_transactions(seed: u64) -> CodeProbes {
     params.group.election_timeout = Some(Duration::from_millis(160 << (seed % 2)));
     params.change_interval = Some(Duration::from_millis(400 << (seed % 3)));
     params.limits.shardkv.id_lifetime = shardkv::Limits::DEFAULT.id_lifetime;
+
     let nodes = params.nodes();
-    let groups = nodes.chunks(usize::from(params.group.replicas + SPARES)).map(<[_]>::to_vec);
-    run(&params, &Vec::from_iter(groups), FaultPlan::random(seed, &nodes, FAULT_PHASE))
+    let group_size = usize::from(params.group.replicas + SPARES);
+    let groups: Vec<_> = nodes.chunks(group_size).map(<[_]>::to_vec).collect();
+    run(&params, &groups, FaultPlan::random(seed, &nodes, FAULT_PHASE))
 }
 
 /// Fixes the load, because these runs are much longer than the others.
@@ -105,8 +113,8 @@ fn run<S: SimStore<Core = Replica<Paxos>>>(
 ) -> CodeProbes {
     let rng = Rng::new(plan.seed).fork(0x4E_91_AC);
     let end = plan.fault_phase_end;
-    let new = |nodes: &Vec<NodeId>| Operator::new(nodes, rng.fork(nodes[0].0.into()), end);
-    let mut operators: Vec<_> = groups.iter().map(new).collect();
+    let mut operators: Vec<_> =
+        groups.iter().map(|nodes| Operator::new(nodes, rng.fork(nodes[0].0.into()), end)).collect();
     let mut cluster = SimCluster::start(params, plan);
     let step = |cluster: &mut SimCluster<S>, operators: &mut [Operator]| {
         cluster.run_for(STEP_INTERVAL);
@@ -114,24 +122,33 @@ fn run<S: SimStore<Core = Replica<Paxos>>>(
             operator.step(cluster);
         }
     };
+
     while cluster.world.now() < end {
         step(&mut cluster, &mut operators);
     }
+
+    // The replacements that have begun must finish once the other faults have ended.
     cluster.heal_all();
     while let Some(lost) = operators.iter().find_map(|operator| operator.lost) {
         let is_late = cluster.world.now() > end.plus(REPLACE_TIMEOUT);
         assert!(!is_late, "progress: {lost} is not replaced\n{}", cluster.world.report());
         step(&mut cluster, &mut operators);
     }
+
+    // Unused spares are no part of the store that is verified.
     for spare in operators.iter().flat_map(|operator| &operator.spares) {
         cluster.world.destroy(*spare);
     }
     let mut probes = cluster.quiesce_and_verify();
+
     let total = count_acknowledged(cluster.history());
-    probes.add(SERVED_PROBE, operators.iter().map(|it| it.count_served(total)).min().unwrap_or(0));
+    let least_served = operators.iter().map(|operator| operator.count_served(total)).min();
+    probes.add(SERVED_PROBE, least_served.unwrap_or(0));
     for Operator { members, last_founder, lost_leaders, .. } in operators {
         probes.add("leader lost its disk", lost_leaders);
-        probes.add("all founders replaced", (members[0] > last_founder).into());
+        if members[0] > last_founder {
+            probes.hit("all founders replaced");
+        }
     }
     probes
 }
@@ -160,7 +177,7 @@ impl Operator {
             spares: spares.to_vec(),
             last_founder: members[members.len() - 1],
             lost: None,
-            next_loss: Time::ZERO.plus(rng.between(LOSS_INTERVAL.0, LOSS_INTERVAL.1)),
+            next_loss: Time::ZERO.plus(rng.between(LOSS_INTERVAL.min, LOSS_INTERVAL.max)),
             fault_phase_end,
             lost_leaders: 0,
             acknowledged: Vec::new(),
@@ -168,13 +185,19 @@ impl Operator {
         }
     }
 
+    /// Destroys a member if a loss is due, or takes the next step of replacing the lost member.
     fn step<S: SimStore<Core = Replica<Paxos>>>(&mut self, cluster: &mut SimCluster<S>) {
-        let (view, Some(&new)) = (cluster.world.view(), self.spares.first()) else { return };
+        let Some(&new) = self.spares.first() else { return };
         let Some(old) = self.lost else {
+            let view = cluster.world.view();
             let Some((leader, _)) = leader_among(&view, &self.members) else { return };
             self.lost = self.choose_victim(view.now, leader);
-            return self.lost.into_iter().for_each(|lost| cluster.world.destroy(lost));
+            if let Some(victim) = self.lost {
+                cluster.world.destroy(victim);
+            }
+            return;
         };
+
         let is_done = replace(cluster, &self.members, old, new)
             .unwrap_or_else(|error| panic!("progress: {new} cannot replace {old}: {error}"));
         if is_done {
@@ -190,10 +213,14 @@ impl Operator {
         if now < self.next_loss || now >= self.fault_phase_end {
             return None;
         }
-        self.next_loss = now.plus(self.rng.between(LOSS_INTERVAL.0, LOSS_INTERVAL.1));
-        let is_leader = self.rng.below(3) == 0;
-        self.lost_leaders += u64::from(is_leader);
-        self.members.iter().copied().find(|node| (*node == leader) == is_leader)
+        self.next_loss = now.plus(self.rng.between(LOSS_INTERVAL.min, LOSS_INTERVAL.max));
+
+        if self.rng.below(3) == 0 {
+            self.lost_leaders += 1;
+            Some(leader)
+        } else {
+            self.members.iter().copied().find(|node| *node != leader)
+        }
     }
 
     /// Returns the count for [`SERVED_PROBE`], given the `total` of acknowledged operations.
@@ -212,12 +239,12 @@ pub fn replace<S: SimStore<Core = Replica<Paxos>>>(
     new: NodeId,
 ) -> Result<bool, String> {
     let view = cluster.world.view();
-    let member = view.core(new).and_then(|core| Consensus::status(core.consensus()).member);
-    let (Some((leader, Status { membership: Some(membership), peers, .. })), Some(member)) =
-        (leader_among(&view, &[members, &[new]].concat()), member)
-    else {
-        return Ok(false);
-    };
+    let Some(new_core) = view.core(new) else { return Ok(false) };
+    let Some(member) = Consensus::status(new_core.consensus()).member else { return Ok(false) };
+    let nodes = [members, &[new]].concat();
+    let Some((leader, status)) = leader_among(&view, &nodes) else { return Ok(false) };
+    let Status { membership: Some(membership), peers, .. } = status else { return Ok(false) };
+
     let step = Replacement { old, new, member }.next_step(&membership, &peers);
     match step.map_err(|error| error.to_string())? {
         Step::Change(change) => {
@@ -231,12 +258,13 @@ pub fn replace<S: SimStore<Core = Replica<Paxos>>>(
     }
 }
 
+/// Returns the leader with the highest term among `nodes`, and its status.
 fn leader_among(
     view: &ClusterView<'_, Replica<Paxos>>,
     nodes: &[NodeId],
 ) -> Option<(NodeId, Status)> {
     let status = |node: &NodeId| Some((*node, Consensus::status(view.core(*node)?.consensus())));
-    let claims = nodes.iter().filter_map(status).filter(|(_, it)| it.role == Role::Leader);
+    let claims = nodes.iter().filter_map(status).filter(|(_, status)| status.role == Role::Leader);
     claims.max_by_key(|(_, status)| status.term)
 }
 

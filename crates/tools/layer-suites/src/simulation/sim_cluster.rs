@@ -201,11 +201,14 @@ impl<S: SimStore> SimCluster<S> {
         let request_id =
             self.world.system.as_mut().add_pending(None, NodeId(node), now, request.clone());
         self.world.submit(NodeId(node), request_id, request);
-        let reply = (0..REPLY_TIMEOUT.as_millis()).find_map(|_| {
+
+        for _ in 0..REPLY_TIMEOUT.as_millis() {
             self.run_for(Duration::from_millis(1));
-            self.world.system.as_mut().raw_reply.take()
-        });
-        reply.expect("a reply")
+            if let Some(reply) = self.world.system.as_mut().raw_reply.take() {
+                return reply;
+            }
+        }
+        panic!("a reply")
     }
 
     /// Ends all faults, and restarts the nodes that are down.
@@ -227,6 +230,7 @@ impl<S: SimStore> SimCluster<S> {
             );
             self.run_for(Duration::from_millis(20));
         }
+
         let mut probes = S::verify(&self.world);
         let stats = self.world.stats;
         probes.add("event", self.world.events);

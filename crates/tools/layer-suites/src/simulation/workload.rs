@@ -74,11 +74,10 @@ pub struct Workload {
 impl Workload {
     /// Creates a workload in which the first `random_count` clients perform random operations.
     pub fn new(params: WorkloadParams, random_count: usize, fault_phase_end: Time) -> Self {
-        let (history, scripted) = Default::default();
         Self {
             params,
-            history,
-            scripted,
+            history: History::default(),
+            scripted: BTreeMap::new(),
             random_clients: (0..random_count).collect(),
             fault_phase_end,
         }
@@ -119,6 +118,9 @@ impl Workload {
         let is_idle = self.random_clients.is_empty()
             && self.scripted.is_empty()
             && self.describe_pending().is_empty();
-        if is_idle { Ok(()) } else { Err("clients are not done".into()) }
+        if !is_idle {
+            return Err("clients are not done".into());
+        }
+        Ok(())
     }
 }

@@ -43,7 +43,8 @@ pub trait Protocol<E: ConsensusEngine> {
     /// Checks a core after an event. Its replica has received the entries below `received`.
     fn check_core(
         &mut self,
-        (node, core): (NodeId, &CoreOf<E>),
+        node: NodeId,
+        core: &CoreOf<E>,
         received: Slot,
         durable: &[Record<CoreOf<E>>],
         probes: &mut CodeProbes,
@@ -60,8 +61,13 @@ pub trait Protocol<E: ConsensusEngine> {
         false
     }
 
-    /// Returns the state that a repeated request must not change, or with `is_full` all of it.
-    fn state(&self, core: &CoreOf<E>, is_full: bool) -> String {
+    /// Returns the state that a repeated request must not change.
+    fn idempotent_state(&self, core: &CoreOf<E>) -> String {
+        String::new()
+    }
+
+    /// Returns all of the core's state.
+    fn full_state(&self, core: &CoreOf<E>) -> String {
         String::new()
     }
 }
@@ -81,8 +87,11 @@ pub struct CheckedPaxos {
 
 impl CheckedPaxos {
     pub fn boxed(params: &GroupParams) -> Box<Self> {
-        let checker = InvariantChecker::default();
-        Box::new(Self { params: params.clone(), checker, pending_read: None })
+        Box::new(Self {
+            params: params.clone(),
+            checker: InvariantChecker::default(),
+            pending_read: None,
+        })
     }
 }
 
@@ -105,6 +114,7 @@ impl Protocol<MultiPaxos> for CheckedPaxos {
             max_page_bytes,
             ..paxos::Tuning::default()
         };
+
         if let Some(election_timeout) = self.params.election_timeout {
             tuning.election_timeout = election_timeout;
             tuning.heartbeat_interval = election_timeout / 7;
@@ -146,27 +156,33 @@ impl Protocol<MultiPaxos> for CheckedPaxos {
 
     fn check_core(
         &mut self,
-        (node, paxos): (NodeId, &Paxos),
+        node: NodeId,
+        paxos: &Paxos,
         received: Slot,
         durable: &[Record<Paxos>],
         probes: &mut CodeProbes,
     ) -> CheckResult {
         self.checker.check_node(node, paxos, durable)?;
+
         let recovered = std::mem::take(&mut self.checker.recovered_slots);
         if recovered > 0 {
             probes.add("value chosen by a second leader", recovered);
         }
-        if self.pending_read.take_if(|target| *target == node).is_some()
-            && matches!(paxos.role(), Role::Leader(leader) if received < leader.adopted_end())
-        {
-            probes.hit("read arrived during leader recovery");
+        if self.pending_read == Some(node) {
+            self.pending_read = None;
+            if matches!(paxos.role(), Role::Leader(leader) if received < leader.adopted_end()) {
+                probes.hit("read arrived during leader recovery");
+            }
         }
-        match paxos.delivered() {
-            delivered if delivered == received => Ok(()),
-            delivered => Err(format!(
-                "apply order: {node} received up to {received}, but Paxos delivered up to {delivered}"
-            )),
+
+        let delivered = paxos.delivered();
+        if delivered != received {
+            return Err(format!(
+                "apply order: {node} received up to {received}, but Paxos delivered up to \
+                 {delivered}"
+            ));
         }
+        Ok(())
     }
 
     fn has_pending_commands(&self, paxos: &Paxos) -> bool {
@@ -182,11 +198,11 @@ impl Protocol<MultiPaxos> for CheckedPaxos {
         )
     }
 
-    fn state(&self, paxos: &Paxos, is_full: bool) -> String {
-        if is_full {
-            format!("{paxos:?}")
-        } else {
-            format!("{:?} {:?}", paxos.acceptor(), paxos.chosen_log())
-        }
+    fn idempotent_state(&self, paxos: &Paxos) -> String {
+        format!("{:?} {:?}", paxos.acceptor(), paxos.chosen_log())
+    }
+
+    fn full_state(&self, paxos: &Paxos) -> String {
+        format!("{paxos:?}")
     }
 }

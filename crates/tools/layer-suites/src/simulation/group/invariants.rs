@@ -45,12 +45,14 @@ impl ObservedReplica {
     /// Checks that the log is truncated for the snapshots at the indexes `saved`, newest first.
     fn check_truncated(&self, node: NodeId, saved: &[Slot], params: &GroupParams) -> CheckResult {
         // A group of one keeps its log back to the previous snapshot.
+        let saved = if params.replicas == 1 { saved[1] } else { saved[0] };
         let floor = self.floor;
-        let saved = saved[usize::from(params.replicas == 1)];
-        if floor.0 + params.trailing_slots >= saved.0 {
-            return Ok(());
+        if floor.0 + params.trailing_slots < saved.0 {
+            return Err(format!(
+                "bounded log: {node} keeps entries {floor}..{saved}, which a snapshot covers"
+            ));
         }
-        Err(format!("bounded log: {node} keeps entries {floor}..{saved}, which a snapshot covers"))
+        Ok(())
     }
 }
 
@@ -63,6 +65,13 @@ pub struct Entry {
     hash: u64,
 }
 
+/// A leader and its term. A higher term is greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Leadership {
+    term: u64,
+    leader: NodeId,
+}
+
 /// Tracks the outputs of a group's replicas and checks the invariants.
 #[derive(Debug, Default)]
 pub struct ReplicaChecker {
@@ -70,7 +79,7 @@ pub struct ReplicaChecker {
     /// Every entry that any replica has applied.
     pub log: Vec<Entry>,
     /// The highest term that has had a leader, and that leader.
-    latest_leader: Option<(u64, NodeId)>,
+    latest_leader: Option<Leadership>,
     /// The latest chunk request, by requester and source.
     last_chunk_requests: BTreeMap<(NodeId, NodeId), ChunkRequest>,
 }
@@ -93,14 +102,17 @@ impl ReplicaChecker {
         let next = observed.applied;
         assert!(index == next, "apply order: {node} applied entry {index}, but {next} was next");
         observed.applied = index.next();
+
         let bytes: u64 = commands.iter().map(|command| command.len() as u64).sum();
         observed.grown_bytes += bytes;
         if observed.pending_writes == 0 {
             observed.unsaved_bytes += bytes;
         }
+
         let Some(first) = self.log.get(index.0 as usize) else {
             assert!(index.0 == self.log.len() as u64, "apply order: {node} skipped to {index}");
-            return self.log.push(Entry { commands, node, hash });
+            self.log.push(Entry { commands, node, hash });
+            return;
         };
         assert!(
             commands == first.commands,
@@ -145,18 +157,20 @@ impl ReplicaChecker {
     pub(super) fn on_installed(&mut self, node: NodeId, upto: Slot) {
         let observed = self.replicas.entry(node).or_default();
         // The core may postpone its truncations until it has caught up with this state.
-        (observed.saved, observed.spaced) = Default::default();
+        observed.saved = [Slot(0); 2];
+        observed.spaced = [Slot(0); 3];
         observed.applied = upto;
     }
 
     /// Detects a resumed transfer: a repeated request for any chunk but the first.
     pub(super) fn on_chunk_request(
         &mut self,
-        pair: (NodeId, NodeId),
+        requester: NodeId,
+        source: NodeId,
         chunk: ChunkRequest,
         probes: &mut CodeProbes,
     ) {
-        let last = self.last_chunk_requests.insert(pair, chunk);
+        let last = self.last_chunk_requests.insert((requester, source), chunk);
         let is_repeat =
             last.is_some_and(|last| last.tag == chunk.tag && last.offset >= chunk.offset);
         if is_repeat && chunk.offset > 0 {
@@ -167,28 +181,37 @@ impl ReplicaChecker {
     /// Checks a replica after an event.
     pub(super) fn check(
         &mut self,
-        (node, applied, floor): (NodeId, Slot, Slot),
+        node: NodeId,
+        applied: Slot,
+        floor: Slot,
         params: &GroupParams,
         snapshots: &SimSnapshots,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let observed = self.replicas.entry(node).or_default();
+
         if applied != observed.applied {
             return Err(format!("apply order: {node} is at {applied}, not {}", observed.applied));
         }
-        if let Some(covered) = snapshots.covered(node).filter(|covered| floor > *covered) {
+        if let Some(covered) = snapshots.covered(node)
+            && floor > covered
+        {
             return Err(format!(
                 "snapshot before truncation: {node} truncated below {floor}, but its snapshot \
                  ends at {covered}"
             ));
         }
-        if std::mem::replace(&mut observed.floor, floor) < floor {
+
+        if floor > observed.floor {
             probes.hit("log truncated");
         }
+        observed.floor = floor;
+
         let unsaved = observed.unsaved_bytes;
         if unsaved / 2 > params.snapshot_bytes.max(snapshots.max_bytes) {
             return Err(format!("bounded log: {node} applied {unsaved} bytes without a snapshot"));
         }
+
         // A downloading peer may hold the log back until the next snapshot, and beyond it until the
         // log has grown by the size of the download.
         observed.check_truncated(node, &observed.spaced[1..], params)
@@ -202,10 +225,12 @@ impl ReplicaChecker {
 
     /// Returns the previous leader if `node` has just won a higher term.
     pub(super) fn track_leader(&mut self, node: NodeId, status: &Status) -> Option<NodeId> {
-        if status.role != Role::Leader || self.latest_leader >= Some((status.term, node)) {
+        let current = Leadership { term: status.term, leader: node };
+        if status.role != Role::Leader || self.latest_leader.is_some_and(|latest| latest >= current)
+        {
             return None;
         }
-        self.latest_leader.replace((status.term, node)).map(|(_, previous)| previous)
+        self.latest_leader.replace(current).map(|previous| previous.leader)
     }
 }
 
@@ -227,7 +252,7 @@ mod tests {
         checker.on_write_ended(NODE, Some(index.next()));
         let snapshots = SimSnapshots::default();
         let mut probes = CodeProbes::default();
-        checker.check((NODE, index.next(), Slot(0)), &params(), &snapshots, &mut probes)
+        checker.check(NODE, index.next(), Slot(0), &params(), &snapshots, &mut probes)
     }
 
     #[test]

@@ -19,9 +19,16 @@ use crate::simulation::code_probes::CodeProbes;
 /// One of the two job queues of a node's incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueueId {
-    /// The node and its incarnation number.
-    pub(crate) issuer: (NodeId, u64),
+    pub(crate) node: NodeId,
+    pub(crate) incarnation: u64,
     loads_chunks: bool,
+}
+
+impl QueueId {
+    /// Returns the queue for a `job` that this incarnation of `node` submits.
+    pub(crate) fn of(job: &Job, node: NodeId, incarnation: u64) -> Self {
+        Self { node, incarnation, loads_chunks: matches!(job, Job::LoadChunk(..)) }
+    }
 }
 
 /// The snapshots of all nodes.
@@ -48,7 +55,10 @@ impl SimSnapshots {
 
     /// Returns the index below which `node` may truncate its log, unless it has lost snapshots.
     pub fn covered(&self, node: NodeId) -> Option<Slot> {
-        (!self.lost.contains(&node)).then(|| self.newest(node).map_or(Slot(0), |(upto, _)| upto))
+        if self.lost.contains(&node) {
+            return None;
+        }
+        Some(self.newest(node).map_or(Slot(0), |(upto, _)| upto))
     }
 
     /// Deletes the snapshots of `node`, which must be down.
@@ -65,19 +75,18 @@ impl SimSnapshots {
     /// Queues a job. Returns the time after which to run the first job of that queue.
     pub(crate) fn submit(
         &mut self,
-        issuer: (NodeId, u64),
+        queue: QueueId,
         job: Job,
         params: &GroupParams,
         rng: &mut Rng,
-    ) -> (Duration, QueueId) {
+    ) -> Duration {
         let max_delay = match job {
             Job::Save { .. } => params.max_write_time,
             Job::Verify { .. } | Job::Decode(..) => params.max_write_time / 2,
             _ => Duration::from_micros(500),
         };
-        let queue = QueueId { issuer, loads_chunks: matches!(job, Job::LoadChunk(..)) };
         self.queues.entry(queue).or_default().push_back(job);
-        (rng.between(Duration::from_micros(100), max_delay), queue)
+        rng.between(Duration::from_micros(100), max_delay)
     }
 
     /// Runs the first job of a queue.
@@ -88,7 +97,7 @@ impl SimSnapshots {
         probes: &mut CodeProbes,
         rng: &mut Rng,
     ) -> Option<JobResult> {
-        let node = queue.issuer.0;
+        let node = queue.node;
         let worker = self.workers.entry(node).or_default();
         let result = match self.queues.get_mut(&queue)?.pop_front()? {
             Job::Save { upto, .. } if rng.chance(params.write_failure_rate) => {
@@ -100,6 +109,8 @@ impl SimSnapshots {
             }
             job => worker.run::<M>(job, params.chunk_bytes.min(MAX_CHUNK_BYTES))?,
         };
+
+        // All replicas must write the same bytes for the snapshot at one index.
         if let JobResult::Saved(upto, _) | JobResult::Verified(upto, _) = result {
             probes.hit("snapshot taken");
             let file = &worker.files[&upto];
@@ -112,6 +123,7 @@ impl SimSnapshots {
             );
             self.max_bytes = self.max_bytes.max(file.len() as u64);
         }
-        Some(result).filter(|_| !self.loses_reports)
+
+        if self.loses_reports { None } else { Some(result) }
     }
 }

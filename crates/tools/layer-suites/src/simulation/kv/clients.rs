@@ -40,6 +40,7 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::clerk::Clerk {
             RpcResult::Unreachable => AttemptResult::Unreachable,
             RpcResult::Timeout => AttemptResult::NoReply,
         };
+
         match attempt_result {
             AttemptResult::Error(RequestError::Busy) => probes.hit("refused as busy"),
             AttemptResult::Error(RequestError::OutcomeUnknown) => {
@@ -48,6 +49,7 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::clerk::Clerk {
             AttemptResult::Members(_) => probes.hit("client learned new members"),
             _ => {}
         }
+
         match self.on_result(attempt_result) {
             NextStep::Retry(next) => send(next),
             NextStep::Done(bytes) => Step::End(decode(action, &bytes)),
@@ -75,7 +77,11 @@ impl LocalReader {
     fn read<C: Consensus>(&mut self, delay: Duration, key: &[u8]) -> Step<Node<C>> {
         let replica = self.replicas[self.rng.below(self.replicas.len() as u64) as usize];
         let query = Query::Get(key.to_vec().into()).to_bytes();
-        Step::Send(delay, replica, Request::LocalRead(query, Consistency::Linearizable))
+        Step::Send {
+            delay,
+            to: replica,
+            request: Request::LocalRead(query, Consistency::Linearizable),
+        }
     }
 }
 
@@ -109,7 +115,7 @@ impl<C: Consensus> Clerk<Node<C>> for LocalReader {
 }
 
 fn send<C: Consensus>(next: Attempt) -> Step<Node<C>> {
-    Step::Send(next.delay, next.to, Request::Client(next.request))
+    Step::Send { delay: next.delay, to: next.to, request: Request::Client(next.request) }
 }
 
 pub(crate) fn to_command(write: Invocation) -> Command {

@@ -53,16 +53,13 @@ impl Service for KvStore {
                 Label::new(Tone::Request, "open session").rule(rules::SESSION)
             }
             sessions::Command::Idempotent(Command::Put(value, _)) => {
-                Label::new(Tone::Request, text(value))
+                Label::new(Tone::Request, text(value)).rule(rules::FORWARD)
             }
             sessions::Command::Idempotent(command) | sessions::Command::Execute { command, .. } => {
-                Label::new(Tone::Request, command_text(command))
+                Label::new(Tone::Request, command_text(command)).rule(rules::FORWARD)
             }
         };
-        Some(
-            Label { rule: label.rule.or(Some(rules::FORWARD)), ..label }
-                .details(format!("{decoded:?}")),
-        )
+        Some(label.details(format!("{decoded:?}")))
     }
 
     fn query(_: NodeId, query: &Bytes) -> Option<Label> {
@@ -83,6 +80,7 @@ impl Service for KvStore {
             let name = value_text(found.as_ref().map(|(value, _)| value));
             return Some(Label::new(Tone::Yes, name).details(format!("{found:?}")));
         }
+
         let response = sessions::Response::<Response>::decode(result)?;
         let label = match response {
             sessions::Response::Registered(_) => Label::new(Tone::Yes, "a session"),
@@ -99,7 +97,8 @@ impl Service for KvStore {
 
     fn is_reading(&self, node: NodeId) -> bool {
         self.clients.pending.values().any(|pending| {
-            matches!(&pending.request, Request::Client(it) if !it.is_command) && pending.to == node
+            pending.to == node
+                && matches!(&pending.request, Request::Client(request) if !request.is_command)
         })
     }
 
@@ -113,6 +112,7 @@ impl Service for KvStore {
         else {
             return None;
         };
+
         let mut earlier = self.group.checker.log.iter().take(slot.0 as usize).rev();
         if !earlier.any(|entry| entry.commands.contains(command)) {
             let is_idle =
@@ -121,6 +121,7 @@ impl Service for KvStore {
             let clause = format!("applies “{}”{result}", command_text(&write));
             return Some(Effect::new(clause, rules::APPLY));
         }
+
         // With several slots in one step, a change may come from another.
         let is_alone = step.after.applied == step.before.applied + 1;
         Some(if step.before.state != step.after.state && is_alone {

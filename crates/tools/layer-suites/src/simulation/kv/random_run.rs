@@ -30,6 +30,7 @@ pub fn setup_with(seed: u64, replicas: Option<u16>) -> (Params, FaultPlan) {
     let mut params = random_params(&mut rng, has_churn);
     params.group.replicas = replicas.unwrap_or(params.group.replicas);
     let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
+
     if params.max_sessions < 1000 {
         // Sessions will be evicted. If a client's first attempt finds its session evicted, the
         // client concludes that nothing was applied. That holds only if each attempt is delivered
@@ -46,7 +47,9 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
     let replicas = [1, 3, 3, 3, 3, 3, 5, 5][rng.below(8) as usize];
     let mut params =
         Params { workload: WorkloadParams::random(rng, 12, 8), ..Params::new(replicas) };
-    params.workload.mix.padding = (200, 600);
+    params.workload.mix.padding_rate = 200;
+    params.workload.mix.max_padding_bytes = 600;
+
     params.group.max_in_flight_batches = 1 + rng.below(8) as usize;
     params.group.max_batch_commands = 1 << rng.below(7);
     if has_churn {
@@ -57,11 +60,13 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
     } else if rng.chance(500) {
         params.group.election_timeout = Some(Duration::from_millis(20 << rng.below(4)));
     }
+
     if rng.chance(850) {
         params.group.snapshot_bytes = 200 << rng.below(9);
-        // Zero in half of the runs.
+        // The second factor makes this zero in half of the runs.
         params.group.trailing_slots = rng.below(51) * rng.below(2);
     }
+
     if rng.chance(150) {
         params.group.max_queue_commands = 1 + rng.below(3) as usize;
     }
@@ -70,6 +75,7 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
         params.max_sessions = 2.max(params.workload.clients / 2 + rng.below(3) as usize);
     }
     params.pinned_rate = [0, 300, 1000][rng.below(3) as usize];
+
     params.group.chunk_bytes = 32 << rng.below(8);
     params.group.max_write_time = Duration::from_millis(1 << rng.below(8));
     if rng.chance(200) {
@@ -91,35 +97,28 @@ fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
     plan.profile.stalls = rng.below(120);
     plan.profile.sync_latency.max = Duration::from_millis(1);
     plan.faults.clear();
+
     let nodes = params.nodes();
     let interval = Duration::from_millis(20 << rng.below(2));
     // Choose the kinds of faults: pauses (1), also link faults (3), or also crashes (4).
     let kind_count = [1, 3, 4][rng.below(3) as usize];
+
     let mut start = Time::ZERO.plus(Duration::from_millis(100));
     while start < plan.fault_phase_end {
         let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
         let node = random_node();
         let peer = random_node();
         let duration = rng.between(Duration::from_millis(5), interval);
-        let repair = match rng.below(kind_count) {
-            0 => {
-                plan.faults.push((start, Fault::Pause(node, duration)));
-                None
-            }
-            1 => {
-                plan.faults.push((start, Fault::Cut(node, peer)));
-                Some(Fault::Heal)
-            }
+        let end = start.plus(duration);
+        match rng.below(kind_count) {
+            0 => plan.faults.push((start, Fault::Pause(node, duration))),
+            1 => plan.faults.extend([(start, Fault::Cut(node, peer)), (end, Fault::Heal)]),
             2 => {
-                plan.faults.push((start, Fault::Partition(random_partition(&mut rng, &nodes))));
-                Some(Fault::Heal)
+                let partition = Fault::Partition(random_partition(&mut rng, &nodes));
+                plan.faults.extend([(start, partition), (end, Fault::Heal)]);
             }
-            _ => {
-                plan.faults.push((start, Fault::Crash(node)));
-                Some(Fault::Restart(node))
-            }
-        };
-        plan.faults.extend(repair.map(|repair| (start.plus(duration), repair)));
+            _ => plan.faults.extend([(start, Fault::Crash(node)), (end, Fault::Restart(node))]),
+        }
         start = start.plus(rng.between(Duration::from_millis(5), 2 * interval));
     }
     plan.faults.sort_by_key(|(start, _)| *start);

@@ -49,10 +49,12 @@ impl Service for LockService {
                 view.state.push(format!("session {owner} holds {name} {mode}, token {token}"));
                 holders.push(format!("session {owner} ({mode}, token {token})"));
             }
+
             for waiter in &lock.queue {
                 view.state.push(format!("session {} waits for {name}", waiter.owner));
                 waiters.push(format!("session {} ({})", waiter.owner, waiter.mode));
             }
+
             let is_shared = lock.holders.iter().all(|holder| holder.mode == LockMode::S);
             view.locks.push(LockView { name, is_shared, holders, waiters });
         }
@@ -67,8 +69,8 @@ impl Service for LockService {
                 let spec = acquire.specs.first()?;
                 (format!("acquire {} {}", spec.name, spec.mode), rules::GRANT)
             }
-            LogEntry::Client(Command::Release(it)) => {
-                (format!("release {}", it.name), rules::GRANT)
+            LogEntry::Client(Command::Release(release)) => {
+                (format!("release {}", release.name), rules::GRANT)
             }
             LogEntry::Client(command) => (other(&format!("{command:?}")).text, rules::GRANT),
             LogEntry::NewEpoch(_) => ("restart leases".into(), rules::LEASE),

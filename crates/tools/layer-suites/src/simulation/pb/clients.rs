@@ -32,9 +32,8 @@ impl Clerk<Node> for pbservice::Clerk {
         probes: &mut CodeProbes,
     ) -> Step<Node> {
         let attempt_result = match result {
-            RpcResult::Reply(Reply::Client(reply)) => {
-                reply.map_or_else(AttemptResult::Error, AttemptResult::Reply)
-            }
+            RpcResult::Reply(Reply::Client(Ok(reply))) => AttemptResult::Reply(reply),
+            RpcResult::Reply(Reply::Client(Err(error))) => AttemptResult::Error(error),
             RpcResult::Reply(Reply::View(viewservice::Reply::View(view))) => {
                 AttemptResult::View(view)
             }
@@ -42,6 +41,7 @@ impl Clerk<Node> for pbservice::Clerk {
             RpcResult::Unreachable => AttemptResult::Unreachable,
             RpcResult::Timeout => AttemptResult::NoReply,
         };
+
         match attempt_result {
             AttemptResult::Error(RequestError::Interrupted) => probes.hit("client interrupted"),
             AttemptResult::Error(RequestError::NotPrimary(_)) => {
@@ -49,6 +49,7 @@ impl Clerk<Node> for pbservice::Clerk {
             }
             _ => {}
         }
+
         let outcome = match self.on_result(attempt_result) {
             NextStep::Retry(next) => return send(next),
             NextStep::Applied(Response::TooLarge) | NextStep::Error(_) => Completion::Fail,
@@ -68,9 +69,11 @@ impl Clerk<Node> for pbservice::Clerk {
 
 fn send(Attempt { delay, target }: Attempt) -> Step<Node> {
     match target {
-        Target::ViewService => {
-            Step::Send(delay, SERVICE_NODE, Request::View(viewservice::Request::Get))
-        }
-        Target::Server(server, request) => Step::Send(delay, server.member.node, request),
+        Target::ViewService => Step::Send {
+            delay,
+            to: SERVICE_NODE,
+            request: Request::View(viewservice::Request::Get),
+        },
+        Target::Server(server, request) => Step::Send { delay, to: server.member.node, request },
     }
 }

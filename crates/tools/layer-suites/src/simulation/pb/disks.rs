@@ -34,6 +34,7 @@ impl ShadowDisks {
             .shadows
             .entry(node)
             .or_insert_with(|| ShadowDisk { upto: Lsn(0), state: State::missing() });
+
         let first_new = durable.partition_point(|(lsn, _)| *lsn <= shadow.upto);
         for (lsn, record) in &durable[first_new..] {
             shadow.upto = *lsn;

@@ -20,8 +20,7 @@ use pbservice::{
     ClientReply, ForwardError, Position, Replica, RequestError, ServerRole, SessionId, State,
     StreamItem,
 };
-use protocol::SeqNum;
-use protocol::{NodeId, Time};
+use protocol::{NodeId, SeqNum, Time};
 use simulator::{CheckResult, ClusterView};
 use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, ViewState};
 
@@ -35,8 +34,10 @@ struct ObservedServer {
     member: Option<Member>,
     view: ViewNum,
     role: ServerRole,
-    /// The last position of the server's stream, and the last one that its backup acknowledged.
-    positions: (Position, Position),
+    /// The last position of the server's stream.
+    last_position: Position,
+    /// The last position that the server's backup has acknowledged.
+    acked_position: Position,
     /// The latest view in which the server was the backup, and so received a state transfer.
     last_backup_view: ViewNum,
 }
@@ -105,34 +106,36 @@ impl PbChecker {
         let Some(observed) = self.servers.get(&node) else {
             return Err(format!("valid role: {node} replied before it joined"));
         };
-        let is_successor =
-            |term: &&PrimaryTerm| term.view > observed.view && Some(term.member) != observed.member;
-        if let Some(term) = self
-            .primary_terms
-            .iter()
-            .find(|term| is_successor(term) && term.started_at < pending.arrived_at)
-        {
+
+        let had_taken_over = |term: &PrimaryTerm| {
+            term.view > observed.view
+                && Some(term.member) != observed.member
+                && term.started_at < pending.arrived_at
+        };
+        if let Some(term) = self.primary_terms.iter().copied().find(had_taken_over) {
             return Err(format!(
                 "single primary: {node} in view {} served a request that arrived at {}, but {} \
                  has been the primary of view {} since {}",
                 observed.view, pending.arrived_at, term.member, term.view, term.started_at
             ));
         }
-        let request = match (reply, &pending.request) {
+
+        let (session, seq) = match (reply, &pending.request) {
             (ClientReply::Applied(_), pbservice::Request::Submit(submit)) => {
                 (submit.session, submit.seq)
             }
             (ClientReply::SessionOpened(session), _) => (*session, SeqNum(0)),
             _ => return Ok(()),
         };
-        self.check_acknowledgment(node, request, disks, probes)
+        self.check_acknowledgment(node, session, seq, disks, probes)
     }
 
     /// Checks that an acknowledged request is durable at `node`, and records it.
     fn check_acknowledgment(
         &mut self,
         node: NodeId,
-        (session, seq): (SessionId, SeqNum),
+        session: SessionId,
+        seq: SeqNum,
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -145,17 +148,22 @@ impl PbChecker {
                 ));
             }
         }
+
         let latest = self.acknowledged.entry(session).or_default();
         *latest = seq.max(*latest);
+
+        // The rest only hits probes. Number 0 stands for the opening of the session.
         let Some(observed) = self.servers.get(&node) else { return Ok(()) };
-        if seq > SeqNum(0)
-            && let Some(first) = self.first_reply_views.insert((session, seq), observed.view)
-        {
+        if seq == SeqNum(0) {
+            return Ok(());
+        }
+        if let Some(first) = self.first_reply_views.get(&(session, seq)) {
             probes.hit("retry answered from the session");
-            self.first_reply_views.insert((session, seq), first);
-            if first < observed.last_backup_view {
+            if *first < observed.last_backup_view {
                 probes.hit("retry answered from transferred sessions");
             }
+        } else {
+            self.first_reply_views.insert((session, seq), observed.view);
         }
         Ok(())
     }
@@ -168,25 +176,23 @@ impl PbChecker {
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
-        match reply {
-            Ok(forwarded) if self.is_durable => {
-                let Some(state) = disks.state(node).filter(|state| state.is_complete()) else {
-                    return Ok(());
-                };
-                match self.streams.last_request(forwarded.view, forwarded.up_to) {
-                    Some((session, seq)) if lacks_request(state, session, seq) => Err(format!(
-                        "durability: {node} acknowledged position {} of view {}, which its disk lacks",
-                        forwarded.up_to.0, forwarded.view
-                    )),
-                    _ => Ok(()),
-                }
-            }
-            Err(ForwardError::StaleView { .. }) => {
-                probes.hit("forward of an old view refused");
-                Ok(())
-            }
-            _ => Ok(()),
+        if let Err(ForwardError::StaleView { .. }) = reply {
+            probes.hit("forward of an old view refused");
         }
+
+        if let Ok(ack) = reply
+            && self.is_durable
+            && let Some(state) = disks.state(node)
+            && state.is_complete()
+            && let Some((session, seq)) = self.streams.last_request(ack.view, ack.up_to)
+            && lacks_request(state, session, seq)
+        {
+            return Err(format!(
+                "durability: {node} acknowledged position {} of view {}, which its disk lacks",
+                ack.up_to.0, ack.view
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn check_forward(
@@ -233,6 +239,7 @@ impl PbChecker {
         if number > known_view {
             self.check_adopted_view(server, before.as_ref(), nodes.now, probes)?;
         }
+
         let role = server.role();
         if role == ServerRole::Backup {
             last_backup_view = number;
@@ -242,18 +249,27 @@ impl PbChecker {
         {
             probes.hit("primary deposed by its backup");
         }
+
         let observed = ObservedServer {
             member: server.member(),
             view: number,
             role,
-            positions: (server.last_position(), server.acked_position()),
+            last_position: server.last_position(),
+            acked_position: server.acked_position(),
             last_backup_view,
         };
-        let has_advanced =
-            before.is_none_or(|old| old.positions != observed.positions || old.view != number);
+        let has_advanced = before.is_none_or(|old| {
+            old.view != number
+                || old.last_position != observed.last_position
+                || old.acked_position != observed.acked_position
+        });
         self.servers.insert(node, observed);
+
         streams::check_queue_bounds(node, server)?;
-        if has_advanced { streams::check_pair_agrees(node, server, nodes) } else { Ok(()) }
+        if has_advanced {
+            streams::check_pair_agrees(node, server, nodes)?;
+        }
+        Ok(())
     }
 
     /// Checks a view that a server has just adopted.
@@ -272,10 +288,11 @@ impl PbChecker {
         if view.role(member) != ViewRole::Primary {
             return Ok(());
         }
+
         self.primary_terms.push(PrimaryTerm { view: view.number, member, started_at: now });
         if let Some(before) = before
             && before.role == ServerRole::Backup
-            && self.streams.last_chunk(before.view) == Some(before.positions.0)
+            && self.streams.last_chunk(before.view) == Some(before.last_position)
         {
             probes.hit("backup promoted right after the last chunk");
         }
@@ -302,11 +319,12 @@ impl PbChecker {
         disks: &ShadowDisks,
     ) -> CheckResult {
         let Some(view_state) = &self.view_state else { return Ok(()) };
-        let backup = view_state.view.backup.as_ref().filter(|_| view_state.is_acknowledged);
-        for member in view_state.view.primary.iter().chain(backup).map(|server| server.member) {
+        for member in eligible_members(view_state) {
+            // Only an event at the member or at the view service can have changed the answer.
             if node != member.node && node != SERVICE_NODE {
                 continue;
             }
+
             if let Some(Node::Server(server)) = nodes.core(member.node)
                 && server.member() == Some(member)
             {
@@ -348,8 +366,11 @@ impl PbChecker {
     /// logged its empty initial state.
     pub fn is_data_lost(&self, nodes: &ClusterView<'_, Node>, disks: &ShadowDisks) -> bool {
         let Some(view_state) = &self.view_state else { return false };
-        let Some(primary) = &view_state.view.primary else { return false };
-        let is_lost = |member: Member| {
+        if view_state.view.primary.is_none() {
+            return false;
+        }
+
+        eligible_members(view_state).into_iter().all(|member| {
             let is_running = match nodes.core(member.node) {
                 Some(Node::Server(server)) => server.member() == Some(member),
                 _ => false,
@@ -357,10 +378,23 @@ impl PbChecker {
             let on_disk =
                 self.is_durable && disks.state(member.node).is_some_and(State::is_complete);
             !is_running && !on_disk
-        };
-        let backup = view_state.view.backup.as_ref().filter(|_| view_state.is_acknowledged);
-        is_lost(primary.member) && backup.is_none_or(|backup| is_lost(backup.member))
+        })
     }
+}
+
+/// Returns the members that are or may become the primary: the primary, and the backup of an
+/// acknowledged view.
+fn eligible_members(state: &ViewState) -> Vec<Member> {
+    let mut members = Vec::new();
+    if let Some(primary) = &state.view.primary {
+        members.push(primary.member);
+    }
+    if state.is_acknowledged
+        && let Some(backup) = &state.view.backup
+    {
+        members.push(backup.member);
+    }
+    members
 }
 
 /// Returns whether `state` has no record of applying this request.

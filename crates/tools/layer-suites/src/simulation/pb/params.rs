@@ -41,18 +41,22 @@ impl Params {
             Self { workload: WorkloadParams::random(&mut rng, 7, 8), ..Self::new(servers) };
         params.workload.clients += 1;
         params.workload.mix.has_cas = false;
+
         params.is_durable = rng.chance(600);
         if rng.chance(800) {
             params.checkpoint_bytes = 500 << rng.below(8);
         }
+
         if rng.chance(300) {
             params.workload.stragglers = 1 << rng.below(7);
         }
         params.workload.timeout = Duration::from_millis(100 << rng.below(6));
         if rng.chance(150) {
             // Pad some values by up to 200 kB, so that a state transfer takes many chunks.
-            params.workload.mix.padding = (50 + rng.below(300), 200_000);
+            params.workload.mix.padding_rate = 50 + rng.below(300);
+            params.workload.mix.max_padding_bytes = 200_000;
         }
+
         params.view_checkpoint_interval = 1 << rng.below(8);
         params
     }
@@ -67,16 +71,73 @@ impl Params {
     }
 
     pub fn server_config(&self, me: NodeId) -> pbservice::Config {
-        let config = pbservice::Config::new(me, format!("at {me}"));
-        let config = if self.is_durable { config.durable() } else { config };
+        let mut config = pbservice::Config::new(me, format!("at {me}"));
+        if self.is_durable {
+            config = config.durable();
+        }
         pbservice::Config { checkpoint_bytes: self.checkpoint_bytes, ..config }
     }
 }
 
 pub const FAULT_PHASE: Duration = Duration::from_millis(3000);
 
-/// The number of cases in `add_fault`.
-const FAULT_KINDS: u64 = 11;
+/// The longest time from the start of an [`Episode`] to its end.
+const MAX_EPISODE: Duration = Duration::from_millis(1200);
+
+/// The faults that are meant to cause view changes.
+#[derive(Clone, Copy)]
+enum FaultKind {
+    CutFromViewService,
+    CutBetweenServers,
+    CrashServer,
+    CrashViewService,
+    Pause,
+    SlowServer,
+    SlowDisk,
+    Partition,
+    CrashAll,
+    LongDelay,
+    CutAndCrashPeer,
+}
+
+/// A seed picks its faults by their indexes, so another order would change every run.
+const FAULT_KINDS: [FaultKind; 11] = [
+    FaultKind::CutFromViewService,
+    FaultKind::CutBetweenServers,
+    FaultKind::CrashServer,
+    FaultKind::CrashViewService,
+    FaultKind::Pause,
+    FaultKind::SlowServer,
+    FaultKind::SlowDisk,
+    FaultKind::Partition,
+    FaultKind::CrashAll,
+    FaultKind::LongDelay,
+    FaultKind::CutAndCrashPeer,
+];
+
+/// One fault, with its time and its victims.
+#[derive(Clone, Copy)]
+struct Episode {
+    kind: FaultKind,
+    start: Time,
+    end: Time,
+    server: NodeId,
+    /// The second server, for the kinds that need two.
+    peer: NodeId,
+    /// Whether a link is cut in both directions.
+    is_bidirectional: bool,
+}
+
+impl Episode {
+    /// Cuts a link for the time of this episode.
+    fn cut(&self, from: NodeId, to: NodeId, plan: &mut FaultPlan) {
+        plan.faults.push((self.start, Fault::Cut(from, to)));
+        plan.faults.push((self.end, Fault::Heal));
+        if self.is_bidirectional {
+            plan.faults.push((self.start, Fault::Cut(to, from)));
+        }
+    }
+}
 
 /// Returns whether this seed uses faults that are timed to cause view changes.
 pub fn targets_view_changes(seed: u64) -> bool {
@@ -104,24 +165,32 @@ fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut rng = Rng::new(seed).fork(0x0017_7165);
     let servers = params.servers();
     let nodes = params.nodes();
+
     // A random bit set of fault kinds, with at least one bit set.
-    let enabled_kinds = rng.next_u64() | 1 << rng.below(FAULT_KINDS);
-    let duration_range = (Duration::from_millis(20 << rng.below(5)), Duration::from_millis(1200));
+    let kind_count = FAULT_KINDS.len() as u64;
+    let enabled_kinds = rng.next_u64() | (1 << rng.below(kind_count));
+    let min_duration = Duration::from_millis(20 << rng.below(5));
     let pause = Duration::from_millis(50 << rng.below(5));
     plan.profile.call_timeout = Duration::from_millis([300, 300, 500, 1000][rng.below(4) as usize]);
+
     let mut start = Time::ZERO.plus(Duration::from_millis(100 + rng.below(700)));
     while start < plan.fault_phase_end {
         let mut random_server = || servers[rng.below(servers.len() as u64) as usize];
         let server = random_server();
         let peer = random_server();
-        let kind = rng.below(FAULT_KINDS);
-        let duration = rng.between(duration_range.0, duration_range.1);
-        let end = start.plus(duration);
-        if enabled_kinds & 1 << kind != 0 {
+        let kind_index = rng.below(kind_count);
+        let end = start.plus(rng.between(min_duration, MAX_EPISODE));
+
+        if enabled_kinds & (1 << kind_index) != 0 {
+            let kind = FAULT_KINDS[kind_index as usize];
             let is_bidirectional = !rng.chance(300);
-            add_fault(&mut rng, kind, (start, end), (server, peer), is_bidirectional, &nodes, plan);
-            // Sometimes the next fault overlaps this one.
-            start = if rng.chance(300) { start } else { end };
+            let episode = Episode { kind, start, end, server, peer, is_bidirectional };
+            add_fault(&mut rng, episode, &nodes, plan);
+
+            let overlaps_next = rng.chance(300);
+            if !overlaps_next {
+                start = end;
+            }
         }
         start = start.plus(rng.between(Duration::from_millis(10), pause * 2));
     }
@@ -129,25 +198,16 @@ fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
 }
 
 /// Adds one fault and its repair.
-fn add_fault(
-    rng: &mut Rng,
-    kind: u64,
-    (start, end): (Time, Time),
-    (server, peer): (NodeId, NodeId),
-    is_bidirectional: bool,
-    nodes: &[NodeId],
-    plan: &mut FaultPlan,
-) {
-    let cut = |from, to| {
-        let reverse = is_bidirectional.then_some((start, Fault::Cut(to, from)));
-        [(start, Fault::Cut(from, to)), (end, Fault::Heal)].into_iter().chain(reverse)
-    };
+fn add_fault(rng: &mut Rng, episode: Episode, nodes: &[NodeId], plan: &mut FaultPlan) {
+    let Episode { kind, start, end, server, peer, .. } = episode;
     match kind {
-        0 => {
+        FaultKind::CutFromViewService => {
             let is_outbound = rng.chance(500);
-            let (from, to) =
-                if is_outbound { (server, SERVICE_NODE) } else { (SERVICE_NODE, server) };
-            plan.faults.extend(cut(from, to));
+            if is_outbound {
+                episode.cut(server, SERVICE_NODE, plan);
+            } else {
+                episode.cut(SERVICE_NODE, server, plan);
+            }
             if rng.chance(500) {
                 // Also delay forwards and their replies, so that they may span a view change.
                 let max_delay = Duration::from_millis(20 << rng.below(5));
@@ -156,30 +216,33 @@ fn add_fault(
                 plan.faults.extend([slow(server, peer), slow(peer, server)]);
             }
         }
-        1 => plan.faults.extend(cut(server, peer)),
-        2 => plan.faults.extend([(start, Fault::Crash(server)), (end, Fault::Restart(server))]),
-        3 => {
+        FaultKind::CutBetweenServers => episode.cut(server, peer, plan),
+        FaultKind::CrashServer => {
+            plan.faults.push((start, Fault::Crash(server)));
+            plan.faults.push((end, Fault::Restart(server)));
+        }
+        FaultKind::CrashViewService => {
             plan.faults.push((start, Fault::Crash(SERVICE_NODE)));
             plan.faults.push((end, Fault::Restart(SERVICE_NODE)));
         }
-        4 => plan.faults.push((start, Fault::Pause(server, end.since(start)))),
-        5 => {
+        FaultKind::Pause => plan.faults.push((start, Fault::Pause(server, end.since(start)))),
+        FaultKind::SlowServer => {
             plan.faults.push((start, Fault::Slow(server, SLOWDOWN)));
             plan.faults.push((end, Fault::RestoreSpeed(server)));
         }
-        6 => plan.faults.push((start, Fault::SlowDisk(server, end.since(start)))),
-        7 => {
+        FaultKind::SlowDisk => plan.faults.push((start, Fault::SlowDisk(server, end.since(start)))),
+        FaultKind::Partition => {
             plan.faults.push((start, Fault::Partition(random_partition(rng, nodes))));
             plan.faults.push((end, Fault::Heal));
         }
-        8 => {
+        FaultKind::CrashAll => {
             plan.faults.push((start, Fault::CrashAll));
             for node in nodes {
                 let restart_at = start.plus(rng.between(Duration::ZERO, end.since(start)));
                 plan.faults.push((restart_at, Fault::Restart(*node)));
             }
         }
-        9 => {
+        FaultKind::LongDelay => {
             // Long enough for `peer` to be dropped from the view. The delayed messages may arrive
             // after it has become the backup again.
             let end =
@@ -187,14 +250,14 @@ fn add_fault(
             plan.faults.push((start, Fault::Delay(server, peer, LONG_DELAY)));
             plan.faults.push((end, Fault::Heal));
         }
-        _ => {
+        FaultKind::CutAndCrashPeer => {
             // While `server` is being declared dead, `peer` crashes and restarts quickly.
-            plan.faults.extend(cut(server, SERVICE_NODE));
+            episode.cut(server, SERVICE_NODE, plan);
             let crash_at = start.plus(rng.between(Duration::ZERO, Duration::from_millis(400)));
             let restart_at =
                 crash_at.plus(rng.between(Duration::from_millis(20), Duration::from_millis(300)));
-            plan.faults
-                .extend([(crash_at, Fault::Crash(peer)), (restart_at, Fault::Restart(peer))]);
+            plan.faults.push((crash_at, Fault::Crash(peer)));
+            plan.faults.push((restart_at, Fault::Restart(peer)));
         }
     }
 }

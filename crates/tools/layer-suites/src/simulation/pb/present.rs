@@ -1,11 +1,12 @@
 //! Describes the primary/backup store and its view service.
 
 use pbservice::{
-    ClientReply, Command, ForwardError, Reply, Request, RequestError, ServerRole, StreamItem,
+    ClientReply, Command, ForwardError, Replica, Reply, Request, RequestError, ServerRole, State,
+    StreamItem,
 };
 use protocol::NodeId;
 use simulator::observation::{ClientView, Effect, Label, Message, NodeView, Presenter, Step, Tone};
-use viewservice::{MemberAddr, Ping, View};
+use viewservice::{MemberAddr, Ping, View, ViewService};
 
 use super::{Node, PbStore, node::Record};
 use crate::simulation::present::{
@@ -20,44 +21,10 @@ pub struct PrimaryBackup;
 
 impl Presenter<PbStore> for PrimaryBackup {
     fn node(&self, store: &PbStore, node: NodeId, core: &Node) -> NodeView {
-        let server = match core {
-            Node::Server(server) => server,
-            Node::Service(service) => {
-                let view = service.view();
-                let is_acknowledged = service.state().is_acknowledged;
-                let state = vec![
-                    primary_text(view),
-                    format!("backup {}", member_text(&view.backup)),
-                    if is_acknowledged { "acknowledged" } else { "not acknowledged" }.into(),
-                ];
-                let facts = vec![format!("view {}", view.number)];
-                return NodeView {
-                    role: "view service".into(),
-                    facts,
-                    state,
-                    ..NodeView::default()
-                };
-            }
-        };
-        let is_complete = server.state().is_complete();
-        let (role, is_leader) = match server.role() {
-            ServerRole::Idle => ("idle", false),
-            ServerRole::Alone => ("primary, alone", true),
-            ServerRole::Transferring => ("primary, copying", true),
-            ServerRole::PairedPrimary => ("primary", true),
-            ServerRole::Deposed => ("deposed", false),
-            ServerRole::Backup if is_complete => ("backup", false),
-            ServerRole::Backup => ("backup, incomplete", false),
-        };
-        let mut state = entries(server.state().iter());
-        state.extend((!is_complete).then(|| "no complete state".into()));
-        if let Some(durable) = store.disks.state(node) {
-            state.extend(entries(durable.iter()).into_iter().map(|line| line + ON_DISK));
+        match core {
+            Node::Server(server) => server_view(server, store.disks.state(node)),
+            Node::Service(service) => service_view(service),
         }
-        let mut facts: Vec<_> =
-            server.member().map(|member| member.to_string()).into_iter().collect();
-        facts.push(format!("view {}", server.view().number));
-        NodeView { role: role.into(), is_leader, facts, state, ..NodeView::default() }
     }
 
     fn sender(&self, store: &PbStore, request_id: u64, _: &Request) -> Option<String> {
@@ -83,36 +50,89 @@ impl Presenter<PbStore> for PrimaryBackup {
         let before = step.before;
         let after = step.after;
         let mut effects = Vec::new();
-        let adopted = after.facts.last().filter(|view| before.facts.last() != Some(view));
-        if let (Some(view), Node::Server(_)) = (adopted, step.core)
-            && before.role != after.role
-        {
-            effects.push(Effect::new(format!("learns of {view}"), None));
-        }
         if before.role != after.role {
-            effects.push(match &*after.role {
-                "primary, alone" => Effect::new("serves as primary without a backup", rules::VIEW),
-                "primary, copying" => {
-                    Effect::new("copies its state to the backup", rules::TRANSFER)
-                }
-                "primary" => {
-                    Effect::new("knows that the backup has the whole state", rules::REPLICATE)
-                }
-                "deposed" => Effect::new("stops serving", rules::STALE_VIEW),
-                "backup" => Effect::new("now has the whole state", rules::TRANSFER),
-                "idle" => Effect::new("becomes idle", rules::VIEW),
-                _ => Effect::new("becomes the backup", rules::VIEW),
-            });
+            // A server's last fact is its view.
+            if let Node::Server(_) = step.core
+                && let Some(view) = after.facts.last()
+                && before.facts.last() != Some(view)
+            {
+                effects.push(Effect::new(format!("learns of {view}"), None));
+            }
+            effects.push(role_change(&after.role));
         } else if after.role != "view service" {
             effects.extend(state_changes(before, after));
         }
         effects.extend(step.saved.iter().filter_map(|record| saved(before, record)));
+
         let has_answered =
-            step.sent.iter().any(|it| matches!(it.reply, Some(Reply::Client(Ok(_)))));
+            step.sent.iter().any(|sent| matches!(sent.reply, Some(Reply::Client(Ok(_)))));
         if has_answered && matches!(&*after.role, "primary, alone" | "primary, copying") {
             effects.push(Effect::new("asks no backup", rules::ALONE));
         }
         effects
+    }
+}
+
+fn service_view(service: &ViewService) -> NodeView {
+    let view = service.view();
+    let progress =
+        if service.state().is_acknowledged { "acknowledged" } else { "not acknowledged" };
+    NodeView {
+        role: "view service".into(),
+        facts: vec![format!("view {}", view.number)],
+        state: vec![
+            primary_text(view),
+            format!("backup {}", member_text(&view.backup)),
+            progress.into(),
+        ],
+        ..NodeView::default()
+    }
+}
+
+/// Describes a server, whose disk has the state `durable`.
+fn server_view(server: &Replica, durable: Option<&State>) -> NodeView {
+    let is_complete = server.state().is_complete();
+    let role = match server.role() {
+        ServerRole::Idle => "idle",
+        ServerRole::Alone => "primary, alone",
+        ServerRole::Transferring => "primary, copying",
+        ServerRole::PairedPrimary => "primary",
+        ServerRole::Deposed => "deposed",
+        ServerRole::Backup if is_complete => "backup",
+        ServerRole::Backup => "backup, incomplete",
+    };
+    let is_leader = matches!(
+        server.role(),
+        ServerRole::Alone | ServerRole::Transferring | ServerRole::PairedPrimary
+    );
+
+    let mut state = entries(server.state().iter());
+    if !is_complete {
+        state.push("no complete state".into());
+    }
+    if let Some(durable) = durable {
+        state.extend(entries(durable.iter()).into_iter().map(|line| line + ON_DISK));
+    }
+
+    let mut facts = Vec::new();
+    if let Some(member) = server.member() {
+        facts.push(member.to_string());
+    }
+    facts.push(format!("view {}", server.view().number));
+
+    NodeView { role: role.into(), is_leader, facts, state, ..NodeView::default() }
+}
+
+/// Says what a server does or knows now that it has this `role`.
+fn role_change(role: &str) -> Effect {
+    match role {
+        "primary, alone" => Effect::new("serves as primary without a backup", rules::VIEW),
+        "primary, copying" => Effect::new("copies its state to the backup", rules::TRANSFER),
+        "primary" => Effect::new("knows that the backup has the whole state", rules::REPLICATE),
+        "deposed" => Effect::new("stops serving", rules::STALE_VIEW),
+        "backup" => Effect::new("now has the whole state", rules::TRANSFER),
+        "idle" => Effect::new("becomes idle", rules::VIEW),
+        _ => Effect::new("becomes the backup", rules::VIEW),
     }
 }
 
@@ -128,6 +148,7 @@ fn primary_text(view: &View) -> String {
 fn state_changes(before: &NodeView, after: &NodeView) -> Vec<Effect> {
     let new = after.state.iter().filter(|line| line.contains('=') && !before.state.contains(line));
     let (synced, set): (Vec<_>, Vec<_>) = new.cloned().partition(|line| line.ends_with(ON_DISK));
+
     let mut effects = Vec::new();
     if !set.is_empty() {
         effects.push(Effect::new(format!("sets {}", set.join(" and ")), None));
@@ -144,8 +165,10 @@ fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
         Record::Service(viewservice::Record::NewView(view)) => {
             let number = view.number;
             let primary = primary_text(view);
-            let backup = view.backup.as_ref();
-            let backup = backup.map_or("no backup".into(), |it| format!("backup {}", it.member));
+            let backup = match &view.backup {
+                Some(backup) => format!("backup {}", backup.member),
+                None => "no backup".into(),
+            };
             let is_takeover = number.0 > 1 && !before.state.contains(&primary);
             let rule = if is_takeover { rules::PROMOTE } else { rules::VIEW };
             Effect::new(format!("starts view {number} with {primary} and {backup}"), rule)
@@ -177,14 +200,17 @@ fn commands_text(items: &[StreamItem]) -> Option<String> {
         StreamItem::Apply { command, .. } => Some(command_text(command)),
         _ => None,
     });
-    let names = [commands.next(), commands.next(), commands.next().map(|_| "…".into())];
-    names.into_iter().flatten().reduce(|text, name| format!("{text}, {name}"))
+    let first = commands.next()?;
+    let Some(second) = commands.next() else { return Some(first) };
+    let more = if commands.next().is_some() { ", …" } else { "" };
+    Some(format!("{first}, {second}{more}"))
 }
 
 /// Labels a ping or its `reply`. Either is routine unless it brings news to its receiver.
 fn ping_label(store: &PbStore, ping: &Ping, reply: Option<&Reply>) -> Label {
     let service = store.checker.view_state.as_ref();
-    let is_awaited = service.is_some_and(|it| it.view.number == ping.view && !it.is_acknowledged);
+    let is_awaited =
+        service.is_some_and(|state| state.view.number == ping.view && !state.is_acknowledged);
     match reply {
         Some(Reply::View(viewservice::Reply::Ping(Ok(reply)))) => {
             Label::new(Tone::Yes, format!("Ping reply: view {}", reply.view.number))
@@ -207,17 +233,19 @@ fn request_label(request: &Request) -> Label {
         Request::OpenSession(_) => label("open session".into(), rules::REPLICATE),
         Request::Submit(submit) => label(command_text(&submit.command), rules::REPLICATE),
         Request::Get(get) => label(format!("get {}", text(&get.key)), rules::REPLICATE),
-        Request::Forward(batch) => match batch.items.iter().find(|it| **it != StreamItem::Probe) {
-            Some(StreamItem::Apply { .. }) => {
-                let commands = commands_text(&batch.items).unwrap_or_default();
-                label(format!("Forward {commands}"), rules::REPLICATE)
+        Request::Forward(batch) => {
+            match batch.items.iter().find(|item| **item != StreamItem::Probe) {
+                Some(StreamItem::Apply { .. }) => {
+                    let commands = commands_text(&batch.items).unwrap_or_default();
+                    label(format!("Forward {commands}"), rules::REPLICATE)
+                }
+                Some(StreamItem::OpenSession { .. }) => {
+                    label("Forward session".into(), rules::REPLICATE)
+                }
+                None => label(format!("Probe view {}", batch.view), rules::REPLICATE),
+                Some(_) => label("State".into(), rules::TRANSFER),
             }
-            Some(StreamItem::OpenSession { .. }) => {
-                label("Forward session".into(), rules::REPLICATE)
-            }
-            None => label(format!("Probe view {}", batch.view), rules::REPLICATE),
-            Some(_) => label("State".into(), rules::TRANSFER),
-        },
+        }
         Request::View(viewservice::Request::Get) => label("Get view".into(), rules::VIEW),
         Request::View(request) => other(&format!("{request:?}")).rule(rules::VIEW),
         _ => other(&format!("{request:?}")),

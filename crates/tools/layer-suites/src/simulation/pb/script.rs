@@ -77,21 +77,15 @@ impl PbCluster {
     /// run.
     pub fn is_paired(&self) -> bool {
         let Some(state) = self.view_state() else { return false };
-        let has_role = |server: &viewservice::MemberAddr, role: ServerRole| {
+        let has_role = |server: &Option<viewservice::MemberAddr>, role: ServerRole| {
+            let Some(server) = server else { return false };
             let member = server.member;
-            self.inspect_server(member.node.0, |core| {
-                core.member() == Some(member) && core.role() == role
-            })
+            let agrees = |core: &Replica| core.member() == Some(member) && core.role() == role;
+            self.inspect_server(member.node.0, agrees).unwrap_or(false)
         };
         state.is_acknowledged
-            && state
-                .view
-                .primary
-                .as_ref()
-                .and_then(|server| has_role(server, ServerRole::PairedPrimary))
-                == Some(true)
-            && state.view.backup.as_ref().and_then(|server| has_role(server, ServerRole::Backup))
-                == Some(true)
+            && has_role(&state.view.primary, ServerRole::PairedPrimary)
+            && has_role(&state.view.backup, ServerRole::Backup)
     }
 
     /// Waits until the backup could take over, and returns the primary and the backup.
@@ -106,8 +100,10 @@ impl PbCluster {
         let mut cluster = Self::with_servers_down(params, plan, &others);
         let timeout = Duration::from_secs(5);
         cluster.wait_until(timeout, "a primary", |cluster| cluster.primary_and_backup() == (1, 0));
+
         cluster.restart(2);
         cluster.wait_until_paired(timeout);
+
         for node in others.into_iter().skip(1) {
             cluster.restart(node);
         }

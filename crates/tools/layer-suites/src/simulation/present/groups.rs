@@ -90,17 +90,21 @@ impl<S: Service> Presenter<S> for Groups {
             Role::Leader(_) => "leader",
             Role::Candidate(_) => "candidate",
             Role::Follower if membership.is_none() => "spare",
-            _ if membership.is_some_and(|it| it.learners.contains_key(&node)) => "learner",
-            _ if membership.is_some_and(|it| it.member(node).is_none()) => "removed",
+            _ if membership.is_some_and(|group| group.learners.contains_key(&node)) => "learner",
+            _ if membership.is_some_and(|group| group.member(node).is_none()) => "removed",
             Role::Follower => "follower",
         };
-        let promised =
-            Some(paxos.acceptor().promised()).filter(|it| *it != paxos::agreement::Ballot::NONE);
-        let promised = promised.filter(|_| *self == Self::WithPaxos);
+
+        let mut facts = Vec::new();
+        let promised = paxos.acceptor().promised();
+        if *self == Self::WithPaxos && promised != paxos::agreement::Ballot::NONE {
+            facts.push(format!("promised {promised}"));
+        }
+
         NodeView {
             role: role.into(),
             is_leader: paxos.is_leader(),
-            facts: promised.map(|ballot| format!("promised {ballot}")).into_iter().collect(),
+            facts,
             applied: replica.applied().0,
             log: log::<S>(node, replica),
             ..replica.machine().map(S::view).unwrap_or_default()
@@ -162,54 +166,85 @@ impl<S: Service> Presenter<S> for Groups {
 
     fn effects(&self, system: &S, step: &Step<'_, Node>) -> Vec<Effect> {
         let shows_paxos = *self == Self::WithPaxos;
-        let mut effects = Vec::from_iter(role_change(step));
+        let mut effects = Vec::new();
+        if let Some(effect) = role_change(step) {
+            effects.push(effect);
+        }
         if shows_paxos {
             effects.extend(step.saved.iter().filter_map(|record| saved::<S>(step, record)));
-            effects.extend(snapshot_effect(step));
+            if let Some(effect) = snapshot_effect(step) {
+                effects.push(effect);
+            }
         }
         if shows_paxos || step.after.is_leader {
             for slot in (step.before.applied..step.after.applied).map(Slot) {
                 effects.extend(applied(system, step, slot, shows_paxos));
             }
         }
-        if let Some(message @ Message { request: Some(Request::Client(request)), reply: None, .. }) =
-            step.received
+
+        if let Some(message) = step.received
+            && let Message { request: Some(Request::Client(request)), reply: None, .. } = message
             && !self.label(system, message).is_routine
         {
-            let is_forward = |sent: &&Message<_>| {
-                sent.reply.is_none() && matches!(sent.request, Some(Request::Client(_)))
-            };
-            let forward = step.sent.iter().find(is_forward).filter(|_| !shows_paxos);
-            effects.extend(
-                forward.map(|it| Effect::new(format!("passes it on to {}", it.to), rules::FORWARD)),
-            );
-            if request.is_command {
-                effects.extend(S::received(step, &request.bytes));
-                if shows_paxos && step.after.is_leader && effects.is_empty() && step.sent.is_empty()
-                {
-                    effects.push(Effect::new("keeps it for the next slot", rules::PROPOSE));
-                }
-            }
+            self.add_request_effects::<S>(step, request, &mut effects);
         }
-        if effects.is_empty() && shows_paxos {
-            effects.extend(counted(step));
+
+        if shows_paxos
+            && effects.is_empty()
+            && let Some(effect) = counted(step)
+        {
+            effects.push(effect);
         }
         effects
     }
 }
 
-/// Returns whether a message is between two replicas of one group.
-fn is_within_group<S: Service>(message: &Message<Node>) -> bool {
-    let caller = if message.reply.is_some() { &message.to } else { &message.from };
-    let caller = caller.strip_prefix('n').and_then(|id| id.parse().ok()).map(NodeId);
-    caller.is_some_and(|it| it != message.server && S::group(it) == S::group(message.server))
+impl Groups {
+    /// Adds what a replica has done with a client's `request` to the other `effects` of `step`.
+    fn add_request_effects<S: Service>(
+        self,
+        step: &Step<'_, Node>,
+        request: &ClientRequest,
+        effects: &mut Vec<Effect>,
+    ) {
+        let shows_paxos = self == Self::WithPaxos;
+
+        // Without Paxos, the forward is a routine message, so only this effect shows it.
+        let is_forward = |sent: &&Message<_>| {
+            sent.reply.is_none() && matches!(sent.request, Some(Request::Client(_)))
+        };
+        if !shows_paxos && let Some(forward) = step.sent.iter().find(is_forward) {
+            effects.push(Effect::new(format!("passes it on to {}", forward.to), rules::FORWARD));
+        }
+        if !request.is_command {
+            return;
+        }
+
+        if let Some(effect) = S::received(step, &request.bytes) {
+            effects.push(effect);
+        }
+        if shows_paxos && step.after.is_leader && effects.is_empty() && step.sent.is_empty() {
+            effects.push(Effect::new("keeps it for the next slot", rules::PROPOSE));
+        }
+    }
 }
 
+/// Returns whether a message is between two replicas of one group.
+fn is_within_group<S: Service>(message: &Message<Node>) -> bool {
+    let name = if message.reply.is_some() { &message.to } else { &message.from };
+    let caller = name.strip_prefix('n').and_then(|id| id.parse().ok()).map(NodeId);
+    caller.is_some_and(|caller| {
+        caller != message.server && S::group(caller) == S::group(message.server)
+    })
+}
+
+/// Describes the last slots of a replica's log.
 fn log<S: Service>(node: NodeId, replica: &Node) -> Vec<Cell> {
     let acceptor = replica.consensus().acceptor();
     let chosen_log = replica.consensus().chosen_log();
     let votes = acceptor.votes(chosen_log.committed()..Slot::END).map(|vote| vote.slot.0 + 1);
     let end = votes.last().unwrap_or(chosen_log.committed().0);
+
     let cell = |slot: Slot| {
         let (value, state) = match (chosen_log.value(slot), acceptor.vote(slot)) {
             _ if slot < chosen_log.floor() => (None, CellState::Compacted),
@@ -227,15 +262,23 @@ fn log<S: Service>(node: NodeId, replica: &Node) -> Vec<Cell> {
 /// Names a command. A node's log is described before and after each event, so without the cache,
 /// decoding its commands would take half the time of a run.
 fn command_name<S: Service>(node: NodeId, command: &Bytes) -> String {
-    thread_local! {
-        static NAMES: RefCell<BTreeMap<(NodeId, Bytes, &'static str), String>> = RefCell::default();
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    struct CacheKey {
+        node: NodeId,
+        command: Bytes,
+        service: &'static str,
     }
+    thread_local! {
+            static NAMES: RefCell<BTreeMap<CacheKey, String>> = RefCell::default();
+    }
+
     NAMES.with_borrow_mut(|names| {
         if names.len() == MAX_CACHED_NAMES {
             names.clear();
         }
         let name = || S::command(node, command).map_or("?".into(), |label| label.text);
-        names.entry((node, command.clone(), type_name::<S>())).or_insert_with(name).clone()
+        let key = CacheKey { node, command: command.clone(), service: type_name::<S>() };
+        names.entry(key).or_insert_with(name).clone()
     })
 }
 
@@ -379,18 +422,21 @@ fn saved<S: Service>(step: &Step<'_, Node>, record: &NodeRecord) -> Option<Effec
 }
 
 fn snapshot_effect(step: &Step<'_, Node>) -> Option<Effect> {
-    let floor = |view: &NodeView| {
+    if let Some(Message { request: Some(Request::JobDone(result)), .. }) = step.received
+        && let JobResult::Restored(upto, _) = result
+    {
+        return Some(Effect::new(format!("installs a snapshot of {upto} slots"), rules::DOWNLOAD));
+    }
+
+    let last_compacted = |view: &NodeView| {
         view.log.iter().rfind(|cell| cell.state == CellState::Compacted).map(|cell| cell.slot)
     };
-    match step.received.and_then(|message| message.request.as_ref()) {
-        Some(Request::JobDone(JobResult::Restored(upto, _))) => {
-            Some(Effect::new(format!("installs a snapshot of {upto} slots"), rules::DOWNLOAD))
-        }
-        _ => floor(step.after).filter(|last| Some(*last) > floor(step.before)).map(|last| {
-            let clause = format!("drops the slots up to {last}, which its snapshot covers");
-            Effect::new(clause, rules::SNAPSHOT)
-        }),
+    let last = last_compacted(step.after)?;
+    if last_compacted(step.before).is_some_and(|before| before >= last) {
+        return None;
     }
+    let clause = format!("drops the slots up to {last}, which its snapshot covers");
+    Some(Effect::new(clause, rules::SNAPSHOT))
 }
 
 /// Describes the application of `slot`, unless it came with a snapshot.
@@ -403,10 +449,16 @@ fn applied<S: Service>(
     let Some(value) = step.core.consensus().chosen_log().value(slot) else { return Vec::new() };
     let mut effects = Vec::new();
     for command in value.commands().unwrap_or_default() {
-        let label = S::command(step.node, &command).filter(|it| !it.is_routine && !shows_paxos);
-        let plain = label.map(|label| Effect::new(format!("applies “{}”", label.text), label.rule));
-        effects.extend(system.applied(step, slot, &command).or(plain));
+        if let Some(effect) = system.applied(step, slot, &command) {
+            effects.push(effect);
+        } else if !shows_paxos
+            && let Some(label) = S::command(step.node, &command)
+            && !label.is_routine
+        {
+            effects.push(Effect::new(format!("applies “{}”", label.text), label.rule));
+        }
     }
+
     if shows_paxos {
         let text = value_text::<S>(step.node, value);
         let (clause, rule) = if step.after.is_leader {
@@ -416,7 +468,8 @@ fn applied<S: Service>(
         };
         let rule = if value.is_membership() { rules::RECONFIGURE } else { rule };
         // The rule of the service is the more specific one.
-        effects.insert(0, Effect::new(clause, effects.is_empty().then_some(rule)));
+        let rule = if effects.is_empty() { Some(rule) } else { None };
+        effects.insert(0, Effect::new(clause, rule));
     }
     effects
 }
@@ -426,13 +479,16 @@ fn counted(step: &Step<'_, Node>) -> Option<Effect> {
     let Some(Reply::Consensus(reply)) = &step.received?.reply else { return None };
     let paxos = step.core.consensus();
     let is_needed = match (reply, paxos.role()) {
-        (core::Reply::Promise(promise), Role::Candidate(it)) => it.ballot() == promise.ballot,
+        (core::Reply::Promise(promise), Role::Candidate(candidate)) => {
+            candidate.ballot() == promise.ballot
+        }
         (core::Reply::Accepted(vote), Role::Leader(leader)) => {
             leader.ballot() == vote.ballot && paxos.chosen_log().value(vote.slot).is_none()
         }
         (core::Reply::Promise(_) | core::Reply::Accepted(_), _) => false,
         _ => return None,
     };
+
     let clause = if is_needed { "still waits for a majority" } else { "no longer needs it" };
     let rule = if let core::Reply::Promise(_) = reply { rules::LEAD } else { rules::CHOOSE };
     Some(Effect::new(clause, rule))

@@ -12,8 +12,7 @@ use pbservice::{
     ForwardBatch, Position, Replica, ServerRole, SessionId, State, StreamItem, TransferProgress,
     internals::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
 };
-use protocol::NodeId;
-use protocol::SeqNum;
+use protocol::{NodeId, SeqNum};
 use simulator::{CheckResult, ClusterView};
 use viewservice::{ViewNum, ViewRole};
 
@@ -24,8 +23,25 @@ use crate::simulation::{code_probes::CodeProbes, pb::node::Node};
 const SLACK_ITEMS: u64 = 4;
 const SLACK_BYTES: usize = 4 << 20;
 
-/// The hash of an item, and the client request that it applies, if any.
-type StreamEntry = (u64, Option<(SessionId, SeqNum)>);
+/// What the checker remembers of an item.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct StreamEntry {
+    hash: u64,
+    /// The client request that the item applies, if any.
+    request: Option<(SessionId, SeqNum)>,
+}
+
+impl StreamEntry {
+    fn of(item: &StreamItem) -> Self {
+        let mut hasher = DefaultHasher::new();
+        item.hash(&mut hasher);
+        let request = match item {
+            StreamItem::Apply { session, seq, .. } => Some((*session, *seq)),
+            _ => None,
+        };
+        Self { hash: hasher.finish(), request }
+    }
+}
 
 /// The replication streams of all views.
 #[derive(Debug, Default)]
@@ -48,14 +64,9 @@ impl Streams {
         let view = forward.view;
         for (position, item) in (forward.first.0..).map(Position).zip(&forward.items) {
             self.bytes += item.size() as u64;
-            let mut hasher = DefaultHasher::new();
-            item.hash(&mut hasher);
-            let request = match item {
-                StreamItem::Apply { session, seq, .. } => Some((*session, *seq)),
-                _ => None,
-            };
-            let entry = (hasher.finish(), request);
-            if *self.entries.entry((view, position)).or_insert(entry) != entry {
+            let entry = StreamEntry::of(item);
+            let first_entry = *self.entries.entry((view, position)).or_insert(entry);
+            if entry != first_entry {
                 return Err(format!(
                     "stream agreement: {position:?} of view {view} became {item:?}"
                 ));
@@ -64,6 +75,7 @@ impl Streams {
                 self.last_chunks.insert(view, position);
             }
         }
+
         if forward.items.iter().any(StreamItem::is_chunk)
             && !self.chunk_forwards.insert((view, forward.first))
         {
@@ -84,16 +96,15 @@ impl Streams {
         upto: Position,
     ) -> Option<(SessionId, SeqNum)> {
         let before = self.entries.range((view, Position(0))..=(view, upto));
-        before.rev().find_map(|(_, (_, request))| *request)
+        before.rev().find_map(|(_, entry)| entry.request)
     }
 }
 
 pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult {
-    let last = server.last_position();
-    let forwarded = server.acked_position();
+    let items = server.last_position().0 - server.acked_position().0;
     let queued = server.memory_bytes() - server.state().bytes();
-    if last.0 - forwarded.0 > MAX_QUEUE_ITEMS as u64 + SLACK_ITEMS {
-        return Err(format!("bounded queues: {node} has {} items queued", last.0 - forwarded.0));
+    if items > MAX_QUEUE_ITEMS as u64 + SLACK_ITEMS {
+        return Err(format!("bounded queues: {node} has {items} items queued"));
     }
     if queued > MAX_QUEUE_BYTES + MAX_PENDING_BYTES + SLACK_BYTES {
         return Err(format!("bounded queues: {node} has {queued} bytes queued"));
@@ -119,11 +130,13 @@ pub(super) fn check_pair_agrees(
     if peer.member() != Some(partner) || peer.view().number != view.number {
         return Ok(());
     }
+
     let (primary, backup) =
         if view.role(member) == ViewRole::Primary { (server, &**peer) } else { (&**peer, server) };
     if matches!(primary.role(), ServerRole::Deposed) {
         return Ok(());
     }
+
     let at_primary = primary.last_position();
     let at_backup = backup.last_position();
     if at_backup > at_primary {
@@ -154,15 +167,17 @@ fn check_states_match(primary: &State, backup: &State) -> CheckResult {
             simulator::difference(backup, primary)
         ));
     }
+
     let upto = match backup.progress() {
         TransferProgress::Keys(upto) => Some(upto),
         TransferProgress::Sessions(_) | TransferProgress::Complete => None,
     };
-    let transferred = || primary.iter().take_while(|(key, _)| upto.is_none_or(|upto| *key < upto));
-    if transferred().eq(backup.iter()) {
+    let transferred: Vec<_> =
+        primary.iter().take_while(|(key, _)| upto.is_none_or(|upto| *key < upto)).collect();
+    let received: Vec<_> = backup.iter().collect();
+    if received == transferred {
         return Ok(());
     }
-    let difference =
-        simulator::difference(&backup.iter().collect::<Vec<_>>(), &Vec::from_iter(transferred()));
+    let difference = simulator::difference(&received, &transferred);
     Err(format!("the transferred part differs\n{difference}"))
 }

@@ -26,6 +26,7 @@ impl PbChecker {
         if view.number > on_disk.unwrap_or_default() {
             return Err(format!("durability: announced {view}, but the disk has {on_disk:?}"));
         }
+
         if view.number == ViewNum(0) {
             return Ok(());
         }
@@ -77,13 +78,13 @@ impl PbChecker {
         if self.views.contains_key(&state.view.number) {
             self.check_view_is_unique(&state.view)?;
         }
-        let before = self.view_state.replace(state.clone());
-        match before {
-            Some(before) if before.view != state.view => {
-                self.check_succession(&before, state, nodes, probes)
-            }
-            _ => Ok(()),
+
+        if let Some(before) = self.view_state.replace(state.clone())
+            && before.view != state.view
+        {
+            self.check_succession(&before, state, nodes, probes)?;
         }
+        Ok(())
     }
 
     /// Checks that `after` is a legal successor of `before`.
@@ -102,31 +103,37 @@ impl PbChecker {
         };
         let (old_primary, old_backup) = members(&before.view);
         let (new_primary, new_backup) = members(&after.view);
+
         if after.view.number != before.view.number.next() {
             return violation("a view number was skipped");
         }
-        if (old_primary, old_backup) == (new_primary, new_backup) {
+        if new_primary == old_primary && new_backup == old_backup {
             return violation("the members are unchanged");
         }
-        let (Some(new_primary), Some(old_primary)) = (new_primary, old_primary) else {
-            return if new_primary.is_none() { violation("there is no primary") } else { Ok(()) };
-        };
+        let Some(new_primary) = new_primary else { return violation("there is no primary") };
+        let Some(old_primary) = old_primary else { return Ok(()) };
+
+        // The primary stays, and only the backup changes.
         if new_primary == old_primary {
-            let primary = self
-                .servers
-                .get(&old_primary.node)
-                .filter(|observed| observed.member == Some(old_primary));
-            return match primary {
-                Some(observed) if observed.view < before.view.number => {
-                    violation("the primary had not adopted the old view")
-                }
-                _ => Ok(()),
-            };
+            if let Some(observed) = self.servers.get(&old_primary.node)
+                && observed.member == Some(old_primary)
+                && observed.view < before.view.number
+            {
+                return violation("the primary had not adopted the old view");
+            }
+            return Ok(());
         }
+
+        // A new incarnation of the primary needs the data on its disk.
         if new_primary.supersedes(old_primary) {
             probes.hit("primary recovered from disk");
-            return if self.is_durable { Ok(()) } else { violation("the primary restarted empty") };
+            if !self.is_durable {
+                return violation("the primary restarted empty");
+            }
+            return Ok(());
         }
+
+        // Otherwise the backup takes over, which must have the whole state.
         if !before.is_acknowledged {
             return violation("the old view was not acknowledged");
         }
