@@ -63,6 +63,7 @@ impl Scripts {
         if source.len() > MAX_SCRIPT_BYTES {
             return Err(err(format_args!("a script may have at most {MAX_SCRIPT_BYTES} bytes")));
         }
+
         let digest = sha1(source);
         if self.get(digest.as_bytes()).is_none() {
             // Lua's compiler can take a second.
@@ -79,7 +80,12 @@ impl Scripts {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Busy> {
         let permit = account.script_permit().await?;
-        let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
+        let thread = tokio::task::spawn_blocking(move || {
+            let result = work();
+            drop(permit);
+            result
+        });
+        let result = thread.await;
         Ok(result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))
     }
 
@@ -98,22 +104,34 @@ impl Scripts {
         listing: Listing,
         cursors: Arc<Cursors>,
     ) -> Result<Call, Reply> {
+        // The arguments are the name, the script or its digest, the number of keys, the keys, and
+        // the script's other arguments.
         let key_count = usize::try_from(integer_arg(&args[2])?);
         let key_count = key_count.map_err(|_| err("Number of keys can't be negative"))?;
-        let split = args[3..].split_at_checked(key_count);
-        let (keys, rest) =
-            split.ok_or_else(|| err("Number of keys can't be greater than number of args"))?;
+        let Some((keys, rest)) = args[3..].split_at_checked(key_count) else {
+            return Err(err("Number of keys can't be greater than number of args"));
+        };
+
         let name = option(&args[0]);
         let (digest, source) = if name.starts_with("evalsha") {
-            let missing = || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into());
-            (option(&args[1]), self.get(&args[1]).ok_or_else(missing)?)
+            let Some(source) = self.get(&args[1]) else {
+                return Err(Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()));
+            };
+            (option(&args[1]), source)
         } else {
-            (self.load(&args[1], &listing.account).await?, args[1].clone())
+            let digest = self.load(&args[1], &listing.account).await?;
+            (digest, args[1].clone())
         };
-        let is_read_only = name.ends_with("_ro");
-        let keys = keys.to_vec();
-        let args = rest.to_vec();
-        Ok(Call { digest, source, keys, args, is_read_only, listing, cursors })
+
+        Ok(Call {
+            digest,
+            source,
+            keys: keys.to_vec(),
+            args: rest.to_vec(),
+            is_read_only: name.ends_with("_ro"),
+            listing,
+            cursors,
+        })
     }
 }
 
@@ -122,7 +140,7 @@ impl Call {
     pub(super) fn declared_keys(&self) -> Vec<Bytes> {
         let Listing { user, db, .. } = &self.listing;
         let keys = self.keys.iter().filter(|key| user.covers(key));
-        keys.flat_map(|key| db.unwrap_or_default().stored_key(key)).collect()
+        keys.filter_map(|key| db.unwrap_or_default().stored_key(key).ok()).collect()
     }
 
     /// Runs the script in `transaction`, and stops it at `deadline`. It blocks, so call it

@@ -44,14 +44,23 @@ struct Interpreter {
     sandbox: Function,
     budget: Rc<Budget>,
     random: library::Random,
-    /// The digest and the code of the last script.
-    compiled: Option<(String, Function)>,
+    /// The last script, which the next call will probably run again.
+    compiled: Option<Compiled>,
+}
+
+/// A script that Lua has compiled.
+struct Compiled {
+    digest: String,
+    function: Function,
 }
 
 /// Checks the syntax of a script.
 pub(super) fn compile(source: &[u8]) -> Result<(), Reply> {
-    let compile = || load(&Lua::new_with(StdLib::NONE, LuaOptions::new())?, source).map(drop);
-    compile().map_err(|error| err(format_args!("Error compiling script (new function): {error}")))
+    let result = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
+        load(&lua, source)?;
+        Ok(())
+    });
+    result.map_err(|error| err(format_args!("Error compiling script (new function): {error}")))
 }
 
 /// Compiles a script. Only the length of the source bounds the time that this takes.
@@ -70,19 +79,28 @@ pub(super) fn run(
     if Instant::now() > deadline {
         return stopped(Stop::out_of_time());
     }
-    let mut interpreter = IDLE.take().map_or_else(Interpreter::new, Ok).expect("the sandbox loads");
+
+    let mut interpreter = match IDLE.take() {
+        Some(interpreter) => interpreter,
+        None => Interpreter::new().expect("the sandbox loads"),
+    };
     let before = transaction.keyspace.clone();
     interpreter.budget.start(deadline);
     let result = interpreter.evaluate(call, transaction);
+
     let stop = match (interpreter.budget.stopped.take(), result) {
         (None, Ok(reply)) => {
-            IDLE.set(Some(interpreter).filter(|it| it.lua.used_memory() <= MAX_IDLE_BYTES));
+            if interpreter.lua.used_memory() <= MAX_IDLE_BYTES {
+                IDLE.set(Some(interpreter));
+            }
             return Ok(reply);
         }
         (Some(stop), _) => stop,
         // The sandbox turns each other error into a reply.
         (None, Err(_)) => Stop::out_of_memory(),
     };
+
+    // A script that was stopped keeps none of its writes, and its interpreter is not used again.
     transaction.keyspace = before;
     stopped(stop)
 }
@@ -102,41 +120,52 @@ impl Interpreter {
         let host = library::functions(&lua, &budget, &random)?;
         let sandbox =
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call((host, Value::NULL))?;
+
         // Functions of C can call each other with no instruction between. And since each call fails
         // after a limit, a script cannot catch that error.
         let triggers = HookTriggers::new().on_calls().every_nth_instruction(CALL_STEPS as u32);
         let charged = Rc::clone(&budget);
         lua.set_global_hook(triggers, move |_, _| {
-            charged.charge(CALL_STEPS).map(|()| VmState::Continue)
+            charged.charge(CALL_STEPS)?;
+            Ok(VmState::Continue)
         })?;
         Ok(Self { lua, sandbox, budget, random, compiled: None })
     }
 
+    /// Runs the script of `call` in the sandbox, and converts its result.
     fn evaluate(&mut self, call: &Call, transaction: &mut Transaction) -> mlua::Result<Reply> {
         let Self { lua, sandbox, budget, random, compiled } = self;
+        // A script must not get the random numbers that an earlier script has seeded.
         random.take();
         lua.set_memory_limit(lua.used_memory() + MAX_MEMORY_BYTES)?;
-        let (digest, script) = match compiled {
-            Some(last) if last.0 == call.digest => &*last,
-            _ => compiled.insert((call.digest.clone(), load(lua, &call.source)?)),
+
+        let script = match compiled {
+            Some(last) if last.digest == call.digest => &*last,
+            _ => compiled.insert(Compiled {
+                digest: call.digest.clone(),
+                function: load(lua, &call.source)?,
+            }),
         };
-        let [keys, args] = [&call.keys, &call.args].map(|all| {
-            values::to_lua(
-                lua,
-                budget,
-                Reply::Array(all.iter().cloned().map(Reply::Bulk).collect()),
-            )
-        });
+        let keys = values::to_lua(lua, budget, bulk_array(&call.keys));
+        let args = values::to_lua(lua, budget, bulk_array(&call.args));
+
+        // `execute` borrows the transaction, so Lua may call it only within this scope.
         let result = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args: Table| {
                 let args = values::to_args(budget, &args)?;
-                let reply = execute(call, transaction, &args, budget.deadline.get());
-                values::to_lua(lua, budget, reply.map_err(|error| budget.stop(Stop::Store(error)))?)
+                match execute(call, transaction, &args, budget.deadline.get()) {
+                    Ok(reply) => values::to_lua(lua, budget, reply),
+                    Err(error) => Err(budget.stop(Stop::Store(error))),
+                }
             })?;
-            sandbox.call((script, digest.as_str(), keys?, args?, execute))
+            sandbox.call((&script.function, script.digest.as_str(), keys?, args?, execute))
         })?;
         values::to_reply(budget, &result)
     }
+}
+
+fn bulk_array(items: &[Bytes]) -> Reply {
+    Reply::Array(items.iter().cloned().map(Reply::Bulk).collect())
 }
 
 /// Executes a command of the script.
@@ -149,38 +178,49 @@ fn execute(
     if args.is_empty() {
         return Ok(err("Please specify at least one argument for this redis lib call"));
     }
-    let Call { listing, cursors, .. } = call;
-    let runtime = Handle::current();
-    let spec = match table::lookup(args, &listing.user) {
+    let spec = match table::lookup(args, &call.listing.user) {
         Ok(spec) => spec,
         Err(error) => return Ok(reword(error)),
     };
-    transaction.has_listed |= spec.kind == Kind::Listing;
+    if spec.kind == Kind::Listing {
+        transaction.has_listed = true;
+    }
+
     match (spec.kind, spec.name) {
         (Kind::Data, _) if call.is_read_only && spec.role > Role::Read => {
             Ok(err("Write commands are not allowed from read-only scripts."))
         }
         (Kind::Data, _) => {
-            let command = Command::parse(spec, args, listing.db.unwrap_or_default());
-            runtime.block_on(transaction.call(&command))
+            let command = Command::parse(spec, args, call.listing.db.unwrap_or_default());
+            Handle::current().block_on(transaction.call(&command))
         }
-        (_, "keys" | "scan")
-            if transaction.keyspace.changes().any(|(_, it)| it.value.is_some()) =>
-        {
-            Ok(err("a listing would miss the script's own writes: before it, only delete keys"))
-        }
-        (_, "keys" | "scan") => {
-            let listing = Listing { deadline: Some(deadline), ..listing.clone() };
-            match runtime.block_on(listing.read(spec.name, args, cursors)) {
-                Ok(mut reply) => {
-                    transaction.on_listing(&mut reply, listing.db.unwrap_or_default());
-                    Ok(reply)
-                }
-                Err(listing::Error::Refused(reply)) => Ok(reply),
-                Err(listing::Error::Store(error)) => Err(error.into()),
-            }
-        }
+        (_, "keys" | "scan") => list(call, transaction, spec.name, args, deadline),
         _ => Ok(err("This Redis command is not allowed from script")),
+    }
+}
+
+/// Executes `KEYS` or `SCAN` for a script. They read the store, and not the script's transaction.
+fn list(
+    call: &Call,
+    transaction: &mut Transaction,
+    name: &str,
+    args: &[Bytes],
+    deadline: Instant,
+) -> Result<Reply, txn2pc::Error> {
+    if transaction.keyspace.changes().any(|(_, entry)| entry.value.is_some()) {
+        return Ok(err(
+            "a listing would miss the script's own writes: before it, only delete keys",
+        ));
+    }
+
+    let listing = Listing { deadline: Some(deadline), ..call.listing.clone() };
+    match Handle::current().block_on(listing.read(name, args, &call.cursors)) {
+        Ok(mut reply) => {
+            transaction.on_listing(&mut reply, listing.db.unwrap_or_default());
+            Ok(reply)
+        }
+        Err(listing::Error::Refused(reply)) => Ok(reply),
+        Err(listing::Error::Store(error)) => Err(error.into()),
     }
 }
 

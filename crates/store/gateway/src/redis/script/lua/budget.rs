@@ -42,7 +42,11 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn new() -> Self {
-        Self { steps: 0.into(), deadline: Instant::now().into(), stopped: None.into() }
+        Self {
+            steps: Cell::new(0),
+            deadline: Cell::new(Instant::now()),
+            stopped: RefCell::new(None),
+        }
     }
 
     /// Begins the run of a script.
@@ -55,12 +59,12 @@ impl Budget {
     pub(super) fn charge(&self, steps: usize) -> mlua::Result<()> {
         self.steps.set(self.steps.get().saturating_add(steps));
         if self.steps.get() > MAX_STEPS {
-            Err(self.stop(Stop::Limit(format!("{MAX_STEPS} steps"))))
-        } else if Instant::now() > self.deadline.get() {
-            Err(self.stop(Stop::out_of_time()))
-        } else {
-            Ok(())
+            return Err(self.stop(Stop::Limit(format!("{MAX_STEPS} steps"))));
         }
+        if Instant::now() > self.deadline.get() {
+            return Err(self.stop(Stop::out_of_time()));
+        }
+        Ok(())
     }
 
     /// Counts one pass over a value of `bytes`.
@@ -70,6 +74,7 @@ impl Budget {
 
     /// Records the first reason to stop, and returns an error that unwinds the script.
     pub(super) fn stop(&self, reason: Stop) -> mlua::Error {
+        // Every later charge fails too.
         self.steps.set(usize::MAX);
         self.stopped.borrow_mut().get_or_insert(reason);
         mlua::Error::runtime("stopped")

@@ -22,13 +22,20 @@ pub(super) fn decode(lua: &Lua, budget: &Budget, text: LuaString) -> Result<Valu
     let text = &text.as_bytes();
     check_length(text.len())?;
     budget.charge(text.len())?;
+
     let mut decoder = Decoder { lua, budget, rest: text, length: text.len() };
     let value = decoder.value(0)?;
-    if decoder.rest.trim_ascii().is_empty() { Ok(value) } else { Err(decoder.expected("the end")) }
+    if !decoder.rest.trim_ascii().is_empty() {
+        return Err(decoder.expected("the end"));
+    }
+    Ok(value)
 }
 
 fn check_length(bytes: usize) -> Result<()> {
-    if bytes > MAX_TEXT_BYTES { Err(Error::runtime("the JSON text is too long")) } else { Ok(()) }
+    if bytes > MAX_TEXT_BYTES {
+        return Err(Error::runtime("the JSON text is too long"));
+    }
+    Ok(())
 }
 
 fn cannot_encode(kind: &str, reason: &str) -> Error {
@@ -43,7 +50,9 @@ struct Encoder<'a> {
 
 impl Encoder<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        check_length(self.text.len() + bytes.len()).map(|()| self.text.extend_from_slice(bytes))
+        check_length(self.text.len() + bytes.len())?;
+        self.text.extend_from_slice(bytes);
+        Ok(())
     }
 
     fn value(&mut self, value: Value, depth: usize) -> Result<()> {
@@ -62,13 +71,7 @@ impl Encoder<'_> {
             Value::Table(_) if depth == MAX_DEPTH => Err(cannot_encode("table", "too deep")),
             Value::Table(table) => match self.array_length(&table)? {
                 0 => self.object(&table, depth),
-                length => {
-                    for position in 1..=length {
-                        self.write(if position == 1 { b"[" } else { b"," })?;
-                        self.value(table.raw_get(position)?, depth + 1)?;
-                    }
-                    self.write(b"]")
-                }
+                length => self.array(&table, length, depth),
             },
             _ => Err(cannot_encode(value.type_name(), "type not supported")),
         }
@@ -82,13 +85,24 @@ impl Encoder<'_> {
             self.budget.charge_value(0)?;
             let (Value::Integer(position @ 1..), _) = pair? else { return Ok(0) };
             length = length.max(position);
-            count = count + 1;
+            count += 1;
         }
+
         if length > MAX_SPARSE_LENGTH.max(2 * count) {
-            Err(cannot_encode("table", "excessively sparse array"))
-        } else {
-            Ok(length)
+            return Err(cannot_encode("table", "excessively sparse array"));
         }
+        Ok(length)
+    }
+
+    fn array(&mut self, table: &Table, length: i64, depth: usize) -> Result<()> {
+        self.write(b"[")?;
+        for position in 1..=length {
+            if position > 1 {
+                self.write(b",")?;
+            }
+            self.value(table.raw_get(position)?, depth + 1)?;
+        }
+        self.write(b"]")
     }
 
     fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
@@ -96,10 +110,13 @@ impl Encoder<'_> {
         for (index, pair) in table.pairs::<Value, Value>().enumerate() {
             let (key, value) = pair?;
             let kind = key.type_name();
-            let name = self.lua.coerce_string(key)?;
-            let name =
-                name.ok_or_else(|| cannot_encode(kind, "table key must be a number or string"))?;
-            self.write(if index == 0 { b"" } else { b"," })?;
+            let Some(name) = self.lua.coerce_string(key)? else {
+                return Err(cannot_encode(kind, "table key must be a number or string"));
+            };
+
+            if index > 0 {
+                self.write(b",")?;
+            }
             self.string(&name.as_bytes())?;
             self.write(b":")?;
             self.value(value, depth + 1)?;
@@ -110,16 +127,18 @@ impl Encoder<'_> {
     fn string(&mut self, text: &[u8]) -> Result<()> {
         self.budget.charge(text.len())?;
         self.write(b"\"")?;
-        text.iter().try_for_each(|&byte| match byte {
-            b'"' | b'\\' | b'/' => self.write(&[b'\\', byte]),
-            0x08 => self.write(b"\\b"),
-            0x0c => self.write(b"\\f"),
-            b'\t' => self.write(b"\\t"),
-            b'\n' => self.write(b"\\n"),
-            b'\r' => self.write(b"\\r"),
-            _ if byte.is_ascii_control() => self.write(format!("\\u{byte:04x}").as_bytes()),
-            _ => self.write(&[byte]),
-        })?;
+        for &byte in text {
+            match byte {
+                b'"' | b'\\' | b'/' => self.write(&[b'\\', byte])?,
+                0x08 => self.write(b"\\b")?,
+                0x0c => self.write(b"\\f")?,
+                b'\t' => self.write(b"\\t")?,
+                b'\n' => self.write(b"\\n")?,
+                b'\r' => self.write(b"\\r")?,
+                _ if byte.is_ascii_control() => self.write(format!("\\u{byte:04x}").as_bytes())?,
+                _ => self.write(&[byte])?,
+            }
+        }
         self.write(b"\"")
     }
 }
@@ -140,25 +159,36 @@ impl Decoder<'_> {
         ))
     }
 
-    /// Skips white space, and `token` if it is next.
+    /// Skips white space, and `token` if it is next. Returns whether it was.
     fn take(&mut self, token: &str) -> bool {
         self.rest = self.rest.trim_ascii_start();
-        self.rest.strip_prefix(token.as_bytes()).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(token.as_bytes()) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn require(&mut self, token: &str) -> Result<()> {
-        if self.take(token) { Ok(()) } else { Err(self.expected(&format!("'{token}'"))) }
+        if !self.take(token) {
+            return Err(self.expected(&format!("'{token}'")));
+        }
+        Ok(())
     }
 
     fn value(&mut self, depth: usize) -> Result<Value> {
         self.budget.charge_value(0)?;
         if self.take("[") {
-            return self.table("]", depth);
+            self.table("]", depth)
         } else if self.take("{") {
-            return self.table("}", depth);
+            self.table("}", depth)
         } else if self.rest.starts_with(b"\"") {
-            return self.string();
+            self.string()
+        } else {
+            self.word()
         }
+    }
+
+    /// Reads `null`, a boolean or a number.
+    fn word(&mut self) -> Result<Value> {
         let is_in_word = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
         let (word, rest) = self.rest.split_at(self.rest.iter().take_while(is_in_word).count());
         let value = match &*String::from_utf8_lossy(word) {
@@ -176,28 +206,36 @@ impl Decoder<'_> {
         if depth == MAX_DEPTH {
             return Err(Error::runtime("the JSON text is too deep"));
         }
+
         let table = self.lua.create_table()?;
         let mut count = 0;
         while !self.take(end) {
-            self.require(if count == 0 { "" } else { "," })?;
-            count += 1;
-            let mut key = Value::Integer(count);
-            if end == "}" {
-                key = self.string()?;
-                self.require(":")?;
+            if count > 0 {
+                self.require(",")?;
             }
+            count += 1;
+
+            let is_object = end == "}";
+            let key = if is_object {
+                let name = self.string()?;
+                self.require(":")?;
+                name
+            } else {
+                Value::Integer(count)
+            };
             table.raw_set(key, self.value(depth + 1)?)?;
         }
         Ok(Value::Table(table))
     }
 
     fn string(&mut self) -> Result<Value> {
-        let mut strings = serde_json::Deserializer::from_slice(self.rest).into_iter::<Bytes>();
-        // An array of numbers would also be read as bytes.
-        let (Some(b'"'), Some(Ok(text))) = (self.rest.trim_ascii_start().first(), strings.next())
-        else {
+        // `serde_json` would also read an array of numbers as bytes.
+        if !self.rest.trim_ascii_start().starts_with(b"\"") {
             return Err(self.expected("string"));
-        };
+        }
+
+        let mut strings = serde_json::Deserializer::from_slice(self.rest).into_iter::<Bytes>();
+        let Some(Ok(text)) = strings.next() else { return Err(self.expected("string")) };
         self.rest = &self.rest[strings.byte_offset()..];
         self.lua.create_string(text).map(Value::String)
     }

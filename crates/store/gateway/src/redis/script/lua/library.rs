@@ -38,7 +38,8 @@ pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>, random: &Random) -> Resu
     library.add("decode", json::decode)?;
     library.add("sha1hex", |_, budget, text: Option<LuaString>| {
         let text = text.ok_or_else(|| Error::runtime("wrong number of arguments"))?;
-        budget.charge(text.as_bytes().len()).map(|()| sha1(&text.as_bytes()))
+        budget.charge(text.as_bytes().len())?;
+        Ok(sha1(&text.as_bytes()))
     })?;
     library.add_random(Rc::clone(random))?;
     library.add_bit()?;
@@ -54,34 +55,39 @@ impl Library<'_> {
         function: impl Fn(&Lua, &Budget, A) -> Result<R> + 'static,
     ) -> Result<()> {
         let budget = Rc::clone(self.budget);
-        let protected = move |lua: &Lua, args: MultiValue| match lua
-            .unpack_multi(args)
-            .and_then(|args| function(lua, &budget, args))
-        {
-            Ok(results) => lua.pack_multi((true, results)),
-            Err(Error::MemoryError(_)) => Err(budget.stop(Stop::out_of_memory())),
-            Err(Error::RuntimeError(message)) => lua.pack_multi((false, message)),
-            Err(error) => lua.pack_multi((false, error.to_string())),
+        let protected = move |lua: &Lua, args: MultiValue| {
+            let result = lua.unpack_multi(args).and_then(|args| function(lua, &budget, args));
+            match result {
+                Ok(results) => lua.pack_multi((true, results)),
+                Err(Error::MemoryError(_)) => Err(budget.stop(Stop::out_of_memory())),
+                Err(Error::RuntimeError(message)) => lua.pack_multi((false, message)),
+                Err(error) => lua.pack_multi((false, error.to_string())),
+            }
         };
         self.functions.set(name, self.lua.create_function(protected)?)
     }
 
+    /// Adds `math.randomseed` and `math.random`. Without bounds, `random` returns a fraction below
+    /// 1.
     fn add_random(&self, random: Random) -> Result<()> {
         let seeded = Rc::clone(&random);
         self.add("randomseed", move |_, _, seed: f64| {
             seeded.replace(Some(Rng::new(seed.to_bits())));
             Ok(())
         })?;
+
         self.add("random", move |_, _, bounds: (Option<f64>, Option<f64>)| {
             let unseeded = || Rng::new(RandomState::new().hash_one(0));
             let scale = 1 << f64::MANTISSA_DIGITS;
             let number = random.borrow_mut().get_or_insert_with(unseeded).below(scale);
             let fraction = number as f64 / scale as f64;
+
             let (low, high) = match bounds {
                 (None, _) => return Ok(fraction),
                 (Some(high), None) => (1.0, high.trunc()),
                 (Some(low), Some(high)) => (low.trunc(), high.trunc()),
             };
+            // A bound that is NaN makes the interval empty too.
             if low <= high {
                 Ok(low + (fraction * (high - low + 1.0)).floor())
             } else {
@@ -94,12 +100,15 @@ impl Library<'_> {
     fn add_bit(&self) -> Result<()> {
         type Unary = fn(i32) -> i32;
         type Binary = fn(i32, i32) -> i32;
+        // The cast through `i64` keeps the low 32 bits. A direct cast would saturate.
         let int = |number: f64| number.round_ties_even() as i64 as i32;
+
         let unary: [(_, Unary); 3] =
             [("tobit", |a| a), ("bnot", |a| !a), ("bswap", i32::swap_bytes)];
         for (name, operation) in unary {
             self.add(name, move |_, _, a| Ok(operation(int(a))))?;
         }
+
         let binary: [(_, Binary); 8] = [
             ("band", |a, b| a & b),
             ("bor", |a, b| a | b),
@@ -113,6 +122,8 @@ impl Library<'_> {
         for (name, operation) in binary {
             self.add(name, move |_, _, (a, b)| Ok(operation(int(a), int(b))))?;
         }
+
+        // A negative number of digits asks for upper case.
         self.add("tohex", move |_, _, (number, digits): (f64, Option<i32>)| {
             let digits = digits.unwrap_or(8).clamp(-8, 8);
             let text = format!("{:08x}", int(number)).split_off(8 - digits.unsigned_abs() as usize);
@@ -127,9 +138,11 @@ fn find(
     budget: &Budget,
     (text, pattern, start, is_plain): (LuaString, LuaString, Option<f64>, bool),
 ) -> Result<MultiValue> {
-    if !is_plain && until_zero(&pattern.as_bytes()).iter().any(|it| b"^$*+?.([%-".contains(it)) {
+    let is_special = |byte: &u8| b"^$*+?.([%-".contains(byte);
+    if !is_plain && until_zero(&pattern.as_bytes()).iter().any(is_special) {
         return search(lua, budget, (text, pattern, start));
     }
+
     let text = text.as_bytes();
     let pattern = pattern.as_bytes();
     let start = offset(start, text.len());
@@ -153,6 +166,7 @@ fn search(
     let found = matcher.search(until_zero(&pattern), offset(start, text.len()));
     budget.charge(matcher.uncharged + pattern.len())?;
     let Some(range) = found.map_err(Error::runtime)? else { return lua.pack_multi(Value::Nil) };
+
     let captures = matcher.captures.iter().map(|capture| match capture {
         Capture::Open(_) => Err(Error::runtime("unfinished capture")),
         Capture::Position(offset) => lua.pack(offset + 1),
@@ -169,5 +183,7 @@ fn until_zero(pattern: &[u8]) -> &[u8] {
 /// Converts a position, which counts from 1 or back from -1, to an offset of at most `length`.
 fn offset(position: Option<f64>, length: usize) -> usize {
     let position = position.unwrap_or(1.0).trunc();
-    length.min(if position < 0.0 { length as f64 + position } else { position - 1.0 } as usize)
+    let offset = if position < 0.0 { length as f64 + position } else { position - 1.0 };
+    // The cast turns a negative offset into 0.
+    length.min(offset as usize)
 }

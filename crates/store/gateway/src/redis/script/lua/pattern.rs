@@ -14,6 +14,7 @@ const CHECK_STEPS: usize = 1024;
 
 type Result<T> = std::result::Result<T, &'static str>;
 
+/// The part of the text that a pair of parentheses matches.
 #[derive(Clone, Copy)]
 pub(super) enum Capture<'a> {
     /// Begins at this offset, and has not ended.
@@ -39,11 +40,11 @@ impl<'a> Matcher<'a> {
 
     /// Returns the first match from the offset `start` on.
     pub(super) fn search(&mut self, pattern: &[u8], start: usize) -> Result<Option<Range<usize>>> {
-        let (pattern, last) = match pattern {
+        let (pattern, last_start) = match pattern {
             [b'^', rest @ ..] => (rest, start),
             _ => (pattern, self.text.len()),
         };
-        for at in start..=last {
+        for at in start..=last_start {
             if let Some(end) = self.end(pattern, at, 0)? {
                 return Ok(Some(at..end));
             }
@@ -51,6 +52,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
+    /// Counts `steps`, and fails if the script has reached a limit.
     fn count(&mut self, steps: usize) -> Result<()> {
         self.uncharged += steps;
         if self.uncharged < CHECK_STEPS {
@@ -60,12 +62,17 @@ impl<'a> Matcher<'a> {
     }
 
     /// Returns where a match that begins at `at` ends.
+    ///
+    /// The loop takes the elements that can match in only one way. A repetition or a parenthesis
+    /// may have to be undone, so its function matches the rest of the pattern by recursion.
     fn end(&mut self, mut pattern: &[u8], mut at: usize, depth: usize) -> Result<Option<usize>> {
         if depth > MAX_DEPTH {
             return Err("pattern too complex");
         }
+
         loop {
             self.count(1)?;
+            // `length` is that of the text which the first element matches, if it matches.
             let (length, rest) = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok((at == self.text.len()).then_some(at)),
@@ -76,8 +83,7 @@ impl<'a> Matcher<'a> {
                 [b'%', b'b', ..] => return Err("unbalanced pattern"),
                 [b'%', b'f', b'[', ..] => {
                     let (set, rest) = self.split_class(&pattern[2..])?;
-                    let has = |at| contains(set, self.text.get(at).copied().unwrap_or(0));
-                    ((has(at) && !has(at.wrapping_sub(1))).then_some(0), rest)
+                    (self.is_frontier(set, at).then_some(0), rest)
                 }
                 [b'%', b'f', ..] => return Err("missing '[' after '%f' in pattern"),
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.back_reference(*digit, at)?, rest),
@@ -88,12 +94,16 @@ impl<'a> Matcher<'a> {
                     (class, rest) => (self.is_at(class, at)?.then_some(1), rest),
                 },
             };
+
             let Some(length) = length else { return Ok(None) };
             pattern = rest;
-            at = at + length;
+            at += length;
         }
     }
 
+    /// Matches `class` repeatedly, and then `rest`. The `kind` of the repetition is `?` for at most
+    /// once, `*` for any number of times, `+` for at least once, or `-` for as few times as
+    /// possible.
     fn repeat(
         &mut self,
         class: &[u8],
@@ -102,21 +112,45 @@ impl<'a> Matcher<'a> {
         at: usize,
         depth: usize,
     ) -> Result<Option<usize>> {
-        let is_lazy = kind == b'-';
-        let mut count = 0;
-        while !is_lazy && (kind != b'?' || count == 0) && self.is_at(class, at + count)? {
-            count += 1;
+        if kind == b'-' {
+            return self.repeat_lazily(class, rest, at, depth);
         }
-        while kind != b'+' || count > 0 {
-            match self.end(rest, at + count, depth + 1)? {
-                None if is_lazy && self.is_at(class, at + count)? => count += 1,
-                None if !is_lazy && count > 0 => count -= 1,
-                end => return Ok(end),
+
+        // The repetition takes all that it can, and gives bytes back until the rest matches.
+        let min_count = if kind == b'+' { 1 } else { 0 };
+        let max_count = if kind == b'?' { 1 } else { usize::MAX };
+        let mut longest = 0;
+        while longest < max_count && self.is_at(class, at + longest)? {
+            longest += 1;
+        }
+        for count in (min_count..=longest).rev() {
+            if let Some(end) = self.end(rest, at + count, depth + 1)? {
+                return Ok(Some(end));
             }
         }
         Ok(None)
     }
 
+    /// Matches `class` only as often as is needed for `rest` to match.
+    fn repeat_lazily(
+        &mut self,
+        class: &[u8],
+        rest: &[u8],
+        mut at: usize,
+        depth: usize,
+    ) -> Result<Option<usize>> {
+        loop {
+            if let Some(end) = self.end(rest, at, depth + 1)? {
+                return Ok(Some(end));
+            }
+            if !self.is_at(class, at)? {
+                return Ok(None);
+            }
+            at += 1;
+        }
+    }
+
+    /// Begins a capture at `at`, and matches `rest`. If that fails, the capture is removed.
     fn open(
         &mut self,
         capture: fn(usize) -> Capture<'a>,
@@ -129,10 +163,14 @@ impl<'a> Matcher<'a> {
         }
         self.captures.push(capture(at));
         let end = self.end(rest, at, depth + 1)?;
-        self.captures.pop_if(|_| end.is_none());
+        if end.is_none() {
+            self.captures.pop();
+        }
         Ok(end)
     }
 
+    /// Ends the innermost open capture at `at`, and matches `rest`. If that fails, it is open
+    /// again.
     fn close(&mut self, rest: &[u8], at: usize, depth: usize) -> Result<Option<usize>> {
         for index in (0..self.captures.len()).rev() {
             let Capture::Open(start) = self.captures[index] else { continue };
@@ -150,16 +188,22 @@ impl<'a> Matcher<'a> {
     fn balanced(&mut self, open: u8, close: u8, at: usize) -> Result<Option<usize>> {
         let Some(inner) = self.text[at..].strip_prefix(&[open]) else { return Ok(None) };
         let mut level = 1;
-        let length = inner.iter().position(|&byte| {
-            level += if byte == close { -1 } else { i32::from(byte == open) };
+        let inner_length = inner.iter().position(|&byte| {
+            if byte == close {
+                level -= 1;
+            } else if byte == open {
+                level += 1;
+            }
             level == 0
         });
-        self.count(length.unwrap_or(inner.len()))?;
-        Ok(length.map(|length| length + 2))
+        self.count(inner_length.unwrap_or(inner.len()))?;
+        // The two delimiters belong to the match.
+        Ok(inner_length.map(|length| length + 2))
     }
 
     /// Returns the length of a capture, if the text repeats it at `at`.
     fn back_reference(&mut self, digit: u8, at: usize) -> Result<Option<usize>> {
+        // Captures count from `%1`. For `%0` the index wraps around, and finds no capture.
         match self.captures.get(usize::from(digit.wrapping_sub(b'1'))) {
             Some(&Capture::Text(text)) => {
                 self.count(text.len())?;
@@ -170,6 +214,15 @@ impl<'a> Matcher<'a> {
         }
     }
 
+    /// Returns whether the byte at `at` is in `set`, and the byte before it is not. As in Lua, a
+    /// zero byte is assumed before and after the text.
+    fn is_frontier(&self, set: &[u8], at: usize) -> bool {
+        let previous = if at == 0 { 0 } else { self.text[at - 1] };
+        let current = self.text.get(at).copied().unwrap_or(0);
+        contains(set, current) && !contains(set, previous)
+    }
+
+    /// Returns whether the text has a byte of `class` at `at`.
     fn is_at(&mut self, class: &[u8], at: usize) -> Result<bool> {
         self.count(class.len())?;
         Ok(self.text.get(at).is_some_and(|&byte| contains(class, byte)))
@@ -183,6 +236,7 @@ impl<'a> Matcher<'a> {
             [b'%', ..] => return Ok(pattern.split_at(2)),
             _ => return Ok(pattern.split_at(1)),
         };
+
         // The first member may be `]`.
         while let [b'%', _, rest @ ..] | [_, rest @ ..] = set {
             self.count(1)?;
@@ -195,6 +249,7 @@ impl<'a> Matcher<'a> {
     }
 }
 
+/// Returns whether `class`, which is one character, escape or set, contains `byte`.
 fn contains(class: &[u8], byte: u8) -> bool {
     match class {
         [b'%', letter] => escape_contains(*letter, byte),
@@ -220,6 +275,8 @@ fn set_contains(mut set: &[u8], byte: u8) -> bool {
     }
 }
 
+/// Returns whether the escape with `letter` contains `byte`. `%a` is any letter, `%A` is any other
+/// byte, and `%.` is a dot.
 fn escape_contains(letter: u8, byte: u8) -> bool {
     let is_member = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -14,10 +14,14 @@ pub(super) const MAX_DEPTH: usize = 128;
 /// The length to which a status or an error is cut, in bytes.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
+/// Converts the reply of a command. A status becomes `{ok = ...}`, and an error `{err = ...}`.
 pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> Result<Value> {
-    let string =
-        |bytes: &[u8]| budget.charge_value(bytes.len()).and_then(|()| lua.create_string(bytes));
+    let string = |bytes: &[u8]| {
+        budget.charge_value(bytes.len())?;
+        lua.create_string(bytes)
+    };
     let field = |name, text: &[u8]| lua.create_table_from([(name, string(text)?)]);
+
     Ok(match reply {
         Reply::Status(text) => Value::Table(field("ok", &text)?),
         Reply::Error(text) => Value::Table(field("err", text.as_bytes())?),
@@ -49,9 +53,11 @@ pub(super) fn to_args(budget: &Budget, list: &Table) -> Result<Vec<Bytes>> {
         }
         args.push(Bytes::copy_from_slice(&arg));
     }
-    budget.charge_value(bytes).map(|()| args)
+    budget.charge_value(bytes)?;
+    Ok(args)
 }
 
+/// Converts the result of a script.
 pub(super) fn to_reply(budget: &Budget, value: &Value) -> Result<Reply> {
     Converter { budget, bytes: 0 }.reply(value, 0)
 }
@@ -66,10 +72,9 @@ impl Converter<'_> {
     fn count(&mut self, bytes: usize) -> Result<()> {
         self.bytes += ITEM_OVERHEAD + bytes;
         if self.bytes > MAX_REPLY_BYTES {
-            Err(self.budget.stop(Stop::Limit("the size of a reply".into())))
-        } else {
-            self.budget.charge_value(bytes)
+            return Err(self.budget.stop(Stop::Limit("the size of a reply".into())));
         }
+        self.budget.charge_value(bytes)
     }
 
     fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
@@ -79,28 +84,38 @@ impl Converter<'_> {
             Value::Integer(number) => Reply::Integer(*number),
             Value::Number(number) => Reply::Integer(*number as i64),
             Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
-            Value::Table(table) => {
-                if let Some(error) = self.line(table, "err")? {
-                    Reply::Error(error)
-                } else if let Some(status) = self.line(table, "ok")? {
-                    Reply::Status(status.into())
-                } else if depth == MAX_DEPTH {
-                    err("reached lua stack limit")
-                } else {
-                    let items = table.sequence_values().map(|item| self.reply(&item?, depth + 1));
-                    let mut items = items.collect::<Result<Vec<_>>>()?;
-                    items.shrink_to_fit();
-                    Reply::Array(items)
-                }
-            }
+            Value::Table(table) => self.table(table, depth)?,
             _ => Reply::Nil,
         })
     }
 
+    /// Converts a table: to an error or a status if it has such a field, and otherwise to an array.
+    fn table(&mut self, table: &Table, depth: usize) -> Result<Reply> {
+        if let Some(error) = self.line(table, "err")? {
+            return Ok(Reply::Error(error));
+        }
+        if let Some(status) = self.line(table, "ok")? {
+            return Ok(Reply::Status(status.into()));
+        }
+        if depth == MAX_DEPTH {
+            return Ok(err("reached lua stack limit"));
+        }
+
+        let mut items = Vec::new();
+        for item in table.sequence_values() {
+            items.push(self.reply(&item?, depth + 1)?);
+        }
+        // Spare capacity would be memory that is not counted.
+        items.shrink_to_fit();
+        Ok(Reply::Array(items))
+    }
+
+    /// Returns the start of the string in `field`, if the table has one there.
     fn line(&mut self, table: &Table, field: &str) -> Result<Option<String>> {
         let Value::String(text) = table.raw_get(field)? else { return Ok(None) };
         let text = text.as_bytes();
         let line = String::from_utf8_lossy(&text[..text.len().min(MAX_LINE_BYTES)]).into_owned();
-        self.count(line.capacity()).map(|()| Some(line))
+        self.count(line.capacity())?;
+        Ok(Some(line))
     }
 }
