@@ -25,7 +25,10 @@ mod session;
 mod table;
 mod transaction;
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{Arc, Mutex},
+    time::Instant,
+};
 
 use net::Connection;
 
@@ -34,6 +37,7 @@ use crate::{
     shared::{Endpoints, Shared},
 };
 use client::{Client, Context};
+use script::Scripts;
 use session::Session;
 
 /// The Redis server of a gateway.
@@ -41,9 +45,14 @@ pub(crate) struct Server(Arc<Context>);
 
 impl Server {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let (clients, scripts, cursors, queues) = Default::default();
-        let started_at = Instant::now();
-        Self(Arc::new(Context { shared, clients, scripts, cursors, queues, started_at }))
+        Self(Arc::new(Context {
+            shared,
+            clients: Mutex::default(),
+            scripts: Scripts::default(),
+            cursors: Arc::default(),
+            queues: Arc::default(),
+            started_at: Instant::now(),
+        }))
     }
 
     /// Serves one connection until it ends.

@@ -51,8 +51,15 @@ pub(super) struct Client {
     /// The number of replies to withhold, for `CLIENT REPLY`.
     pub(super) muted_replies: u64,
     name: Option<Bytes>,
-    /// The name, the size in bytes and the time of the latest command.
-    pub(super) latest: (&'static str, usize, Instant),
+    pub(super) latest: LatestCommand,
+}
+
+/// What `CLIENT LIST` shows of a connection's latest command.
+#[derive(Clone)]
+pub(super) struct LatestCommand {
+    pub(super) name: &'static str,
+    pub(super) wire_bytes: usize,
+    pub(super) started_at: Instant,
 }
 
 impl Client {
@@ -68,7 +75,7 @@ impl Client {
             resp: Resp::V2,
             muted_replies: 0,
             name: None,
-            latest: ("NULL", 0, now),
+            latest: LatestCommand { name: "NULL", wire_bytes: 0, started_at: now },
         }
     }
 
@@ -79,7 +86,8 @@ impl Client {
         args: &[Bytes],
         context: &Context,
     ) -> Result<Reply, Reply> {
-        let rest = &args[1 + usize::from(name.contains('|'))..];
+        // The name of a subcommand takes two arguments.
+        let rest = if name.contains('|') { &args[2..] } else { &args[1..] };
         match (name, rest) {
             ("select", [db]) => self.db = Database::parse(db)?,
             ("hello", _) => return self.hello(rest, context),
@@ -100,12 +108,13 @@ impl Client {
             ("client|reply", [mode]) => match option(mode).as_str() {
                 "on" => self.muted_replies = 0,
                 "off" => self.muted_replies = u64::MAX,
+                // The reply to this command is withheld too.
                 "skip" => self.muted_replies = self.muted_replies.max(2),
                 _ => return Err(syntax_error()),
             },
             // Synod evicts no keys, and exempts no client from the budget.
-            ("client|no-evict" | "client|no-touch", [it])
-                if matches!(&*option(it), "on" | "off") => {}
+            ("client|no-evict" | "client|no-touch", [mode])
+                if matches!(&*option(mode), "on" | "off") => {}
             // `EXEC` has ended the watch. Libraries say their names, and Synod has no functions.
             ("unwatch" | "client|setinfo" | "function|flush", _) => {}
             ("script|exists", digests) => {
@@ -116,50 +125,47 @@ impl Client {
             ("info", sections) => {
                 let clients = lock(&context.clients).len();
                 let uptime = context.started_at.elapsed();
-                return Ok(introspection::info(
-                    sections,
-                    self.endpoints.local.port(),
-                    clients,
-                    uptime,
-                ));
+                let port = self.endpoints.local.port();
+                return Ok(introspection::info(sections, port, clients, uptime));
             }
             _ => return introspection::execute(name, rest),
         }
         Ok(Reply::OK)
     }
 
+    /// Executes `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn hello(&mut self, args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
-        let resp = match args.first().map(|version| integer(version)) {
+        let resp = match args.first() {
+            Some(version) => parse_version(version)?,
             None => self.resp,
-            Some(Some(2)) => Resp::V2,
-            Some(Some(3)) => Resp::V3,
-            Some(Some(_)) => {
-                return Err(Reply::Error("NOPROTO unsupported protocol version".into()));
-            }
-            Some(None) => return Err(err("Protocol version is not an integer or out of range")),
         };
+
         let mut options = args.get(1..).unwrap_or_default();
         let mut name = self.name.clone();
-        while let [first, rest @ ..] = options {
-            options = match (option(first).as_str(), rest) {
+        while let [keyword, rest @ ..] = options {
+            match (option(keyword).as_str(), rest) {
                 ("auth", [user, password, rest @ ..]) => {
-                    self.log_in(user, password, context).map(|()| rest)?
+                    self.log_in(user, password, context)?;
+                    options = rest;
                 }
                 ("setname", [new_name, rest @ ..]) => {
                     name = parse_name(new_name)?;
-                    rest
+                    options = rest;
                 }
                 _ => {
-                    return Err(err(format_args!(
-                        "Syntax error in HELLO option '{}'",
-                        text(first)
-                    )));
+                    let keyword = text(keyword);
+                    return Err(err(format_args!("Syntax error in HELLO option '{keyword}'")));
                 }
-            };
+            }
         }
-        context.shared.users.permissions(self.login.as_deref()).ok_or_else(no_login)?;
+
+        // The version and the name change only if the whole command succeeds.
+        if context.shared.users.permissions(self.login.as_deref()).is_none() {
+            return Err(no_login());
+        }
         self.resp = resp;
         self.name = name;
+
         Ok(Reply::Map(vec![
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),
@@ -174,6 +180,7 @@ impl Client {
     fn log_in(&mut self, user: &[u8], password: &[u8], context: &Context) -> Result<(), Reply> {
         let users = &context.shared.users;
         let login = Login::new(user, password);
+        // A gateway that needs no login acts as Redis without users does: it knows only `default`.
         if users.permissions(Some(&login)).is_none() || (users.is_open() && user != DEFAULT_USER) {
             self.failed_logins += 1;
             context.shared.metrics.refusal(Protocol::Redis, Refusal::Login, self.endpoints.peer);
@@ -187,12 +194,13 @@ impl Client {
     /// Returns the line of `CLIENT LIST`. Libraries expect all fields, so those about the internals of
     /// Redis are constant.
     fn describe(&self) -> String {
-        let Self { id, db: Database(db), latest: (command, bytes, sent_at), .. } = self;
+        let Self { id, db: Database(db), .. } = self;
+        let LatestCommand { name: command, wire_bytes: bytes, started_at } = self.latest;
         let Endpoints { peer, local } = self.endpoints;
         let age = self.connected_at.elapsed().as_secs();
-        let idle = sent_at.elapsed().as_secs();
+        let idle = started_at.elapsed().as_secs();
         let name = text(self.name.as_deref().unwrap_or_default());
-        let user = self.login.as_ref().map_or("default", |it| &it.name);
+        let user = self.login.as_ref().map_or("default", |login| &login.name);
         let resp = self.resp as u8;
         format!(
             "id={id} addr={peer} laddr={local} fd=-1 name={name} age={age} idle={idle} flags=N \
@@ -207,16 +215,26 @@ pub(super) fn no_login() -> Reply {
     Reply::Error("NOAUTH Authentication required.".into())
 }
 
-fn parse_name(name: &Bytes) -> Result<Option<Bytes>, Reply> {
-    /// The maximum length of a connection's name, in bytes.
-    const MAX_BYTES: usize = 1024;
-    if name.len() <= MAX_BYTES && name.iter().all(u8::is_ascii_graphic) {
-        Ok(Some(name.clone()).filter(|name| !name.is_empty()))
-    } else {
-        Err(err("Client names cannot contain spaces, newlines or special characters."))
+fn parse_version(version: &[u8]) -> Result<Resp, Reply> {
+    match integer(version) {
+        Some(2) => Ok(Resp::V2),
+        Some(3) => Ok(Resp::V3),
+        Some(_) => Err(Reply::Error("NOPROTO unsupported protocol version".into())),
+        None => Err(err("Protocol version is not an integer or out of range")),
     }
 }
 
+/// Parses the name of a connection. An empty argument removes the name.
+fn parse_name(name: &Bytes) -> Result<Option<Bytes>, Reply> {
+    /// The maximum length of a connection's name, in bytes.
+    const MAX_BYTES: usize = 1024;
+    if name.len() > MAX_BYTES || !name.iter().all(u8::is_ascii_graphic) {
+        return Err(err("Client names cannot contain spaces, newlines or special characters."));
+    }
+    Ok(if name.is_empty() { None } else { Some(name.clone()) })
+}
+
+/// Executes `CLIENT LIST [ID id ... | TYPE type]`.
 fn list(args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
     let clients = lock(&context.clients);
     let mut listed: Vec<_> = clients.values().collect();
@@ -226,7 +244,12 @@ fn list(args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
             let ids: BTreeSet<_> = ids.iter().filter_map(|id| integer(id)).collect();
             listed.retain(|client| ids.contains(&(client.id as i64)));
         }
-        [filter, kind] if option(filter) == "type" => listed.retain(|_| option(kind) == "normal"),
+        [filter, kind] if option(filter) == "type" => {
+            // No connection is a Redis replica or a subscriber.
+            if option(kind) != "normal" {
+                listed.clear();
+            }
+        }
         _ => return Err(syntax_error()),
     }
     Ok(Reply::Text(listed.into_iter().map(Client::describe).collect()))
@@ -234,8 +257,9 @@ fn list(args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
 
 /// Reports that no Redis replica follows. An acknowledged write is on a majority of disks already.
 fn wait(replicas: &[u8], timeout: &[u8]) -> Result<Reply, Reply> {
-    match integer_arg(replicas).and(integer_arg(timeout))? {
-        0.. => Ok(Reply::Integer(0)),
-        _ => Err(err("timeout is negative")),
+    integer_arg(replicas)?;
+    if integer_arg(timeout)? < 0 {
+        return Err(err("timeout is negative"));
     }
+    Ok(Reply::Integer(0))
 }

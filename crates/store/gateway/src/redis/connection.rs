@@ -39,12 +39,21 @@ pub(super) async fn serve(
     account: &Arc<Account>,
     shutdown: &CancellationToken,
 ) {
-    let (input, output) = Default::default();
-    let mut connection = Connection { session, input, output, is_flushed: true, anonymous: None };
+    let mut connection = Connection {
+        session,
+        input: Input::default(),
+        output: Buffer::default(),
+        is_flushed: true,
+        anonymous: None,
+    };
     // An error means that the client is gone.
     let _ = account.until_evicted(connection.run(&mut stream, account, shutdown)).await;
-    // Otherwise the client would take the error for the reply to a command that has run.
-    if let Some(cause) = account.eviction_cause().filter(|_| connection.is_flushed) {
+
+    // An evicted client is told why, but only if it has all its replies. Otherwise the client would
+    // take the error for the reply to a command that has run.
+    if let Some(cause) = account.eviction_cause()
+        && connection.is_flushed
+    {
         let _ = stream.write_all(format!("-ERR {cause}\r\n").as_bytes()).now_or_never();
     }
 }
@@ -55,11 +64,20 @@ struct Connection {
     output: Buffer,
     /// Whether the reply to each command that has begun is sent.
     is_flushed: bool,
-    /// While the client is not logged in: its deadline for that, and the commands that it has run.
-    anonymous: Option<(Instant, u32)>,
+    /// `None` while the client is logged in.
+    anonymous: Option<Anonymous>,
+}
+
+/// The limits of a client that has not logged in.
+struct Anonymous {
+    /// The time by which the client must log in.
+    deadline: Instant,
+    /// The commands that the client has run so far.
+    commands: u32,
 }
 
 impl Connection {
+    /// Decodes requests, runs them, and sends their replies, until either side ends the connection.
     async fn run(
         &mut self,
         stream: &mut net::Connection,
@@ -69,29 +87,39 @@ impl Connection {
         let (mut reader, mut writer) = tokio::io::split(&mut *stream);
         let mut stopped = pin!(shutdown.cancelled());
         let mut charge = account.charge(0);
+        // The bytes that the previous round has read, or has made as replies.
         let mut handled_bytes = 0;
         while !(shutdown.is_cancelled() || (self.session.is_closing && self.is_flushed)) {
-            let deadline = self.check_login(account);
+            let login_deadline = self.check_login(account);
+            let is_logged_in = login_deadline.is_none();
+
+            // Each piece of work is counted, so that a busy connection takes turns with the others.
             charge.set(self.memory());
             account.pace(handled_bytes).await;
             if !self.session.is_closing {
                 // Input from earlier reads may have waited until now.
-                let backlog = self.input.decode(deadline.is_none()).saturating_sub(handled_bytes);
+                let backlog = self.input.decode(is_logged_in).saturating_sub(handled_bytes);
                 charge.set(self.memory());
                 account.pace(backlog).await;
             }
             handled_bytes = 0;
-            if let Some(bytes) = self.step().await {
-                handled_bytes = bytes;
+
+            if let Some(reply_bytes) = self.step().await {
+                handled_bytes = reply_bytes;
                 continue;
             }
-            let may_read = !self.input.has_ended && (deadline.is_none() || self.is_flushed);
-            let max_bytes = if deadline.is_some() { ANONYMOUS_READ_BYTES } else { CHUNK_BYTES };
-            let wait = async {
+
+            // No request can run, so the connection writes or reads. A client that has not logged
+            // in must take its replies before it sends more, so it cannot make the gateway hold
+            // much.
+            let may_read = !self.input.has_ended && (is_logged_in || self.is_flushed);
+            let max_bytes = if is_logged_in { CHUNK_BYTES } else { ANONYMOUS_READ_BYTES };
+            let login_timeout = async {
+                // This last branch is polled only if the connection has to wait for its client.
                 if self.is_flushed && !self.input.has_more {
                     account.begin_turn();
                 }
-                match deadline {
+                match login_deadline {
                     Some(deadline) => sleep_until(deadline).await,
                     None => std::future::pending().await,
                 }
@@ -108,12 +136,13 @@ impl Connection {
                     handled_bytes = count;
                 }
                 () = &mut stopped => break,
-                () = wait => {
+                () = login_timeout => {
                     self.close_with(&no_login_in_time());
                     break;
                 }
             }
         }
+
         let close = async {
             while !self.output.write(&mut writer).await? {}
             writer.shutdown().await
@@ -130,13 +159,18 @@ impl Connection {
     /// Tells the budget who is logged in. Returns the deadline for a login if nobody is.
     fn check_login(&mut self, account: &Account) -> Option<Instant> {
         let user = self.session.user_name();
-        let first = || (Instant::now() + PATIENCE, 0);
-        self.anonymous = user.is_none().then(|| self.anonymous.unwrap_or_else(first));
+        if user.is_some() {
+            self.anonymous = None;
+        } else if self.anonymous.is_none() {
+            self.anonymous = Some(Anonymous { deadline: Instant::now() + PATIENCE, commands: 0 });
+        }
+
         if !self.session.is_closing && account.set_user(user).is_err() {
             // During its handshake, redis-py ignores an error with any other text.
             self.close_with(&err("max number of clients reached"));
         }
-        let (deadline, commands) = self.anonymous?;
+
+        let Anonymous { deadline, commands } = *self.anonymous.as_ref()?;
         if commands >= MAX_ANONYMOUS_REQUESTS {
             self.close_with(&no_login_in_time());
         }
@@ -149,11 +183,12 @@ impl Connection {
         if self.session.is_closing || self.output.memory() >= max_unsent {
             return None;
         }
+
         let mut replies = BytesMut::new();
         if !self.input.pending.is_empty() {
             self.is_flushed = false;
-            for (_, commands) in &mut self.anonymous {
-                *commands += 1;
+            if let Some(anonymous) = &mut self.anonymous {
+                anonymous.commands += 1;
             }
             Box::pin(self.session.step(&mut self.input.pending, &mut replies)).await;
             self.output.push(&replies);
@@ -169,12 +204,15 @@ impl Connection {
 
     /// Makes `error` the last reply.
     fn close_with(&mut self, error: &Reply) {
-        if !std::mem::replace(&mut self.session.is_closing, true) {
-            let mut bytes = BytesMut::new();
-            error.encode(Resp::V2, &mut bytes);
-            self.output.push(&bytes);
-            self.is_flushed = false;
+        if self.session.is_closing {
+            return;
         }
+        self.session.is_closing = true;
+
+        let mut bytes = BytesMut::new();
+        error.encode(Resp::V2, &mut bytes);
+        self.output.push(&bytes);
+        self.is_flushed = false;
     }
 }
 
@@ -207,12 +245,16 @@ impl Input {
         let mut consumed = 0;
         while self.pending.len() < max_pending && size < MAX_PENDING_BYTES && self.error.is_none() {
             let Some(chunk) = self.bytes.0.front_mut() else { break };
-            consumed += chunk.len();
+            let length_before = chunk.len();
             match self.decoder.decode(chunk, is_logged_in) {
-                Ok(request) => self.pending.extend(request.inspect(|it| size += it.size())),
+                Ok(Some(request)) => {
+                    size += request.size();
+                    self.pending.push_back(request);
+                }
+                Ok(None) => {}
                 Err(error) => self.error = Some(error),
             }
-            consumed -= chunk.len();
+            consumed += length_before - chunk.len();
             self.bytes.0.pop_front_if(|chunk| chunk.is_empty());
         }
         consumed

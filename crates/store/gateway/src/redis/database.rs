@@ -19,13 +19,18 @@ pub(super) struct Database(pub(super) u8);
 
 impl Database {
     pub(super) fn parse(arg: &[u8]) -> Result<Self, Reply> {
-        let min = i32::MIN;
-        let max = i32::MAX;
-        let range =
-            |_| err(format_args!("value is out of range, value must between {min} and {max}"));
-        let number = i32::try_from(integer_arg(arg)?).map_err(range)?;
-        let number = u8::try_from(number).ok().filter(|number| *number < COUNT);
-        number.map(Self).ok_or_else(|| err("DB index is out of range"))
+        let Ok(number) = i32::try_from(integer_arg(arg)?) else {
+            // The grammar of this message is that of Redis.
+            return Err(err(format_args!(
+                "value is out of range, value must between {} and {}",
+                i32::MIN,
+                i32::MAX
+            )));
+        };
+        match u8::try_from(number) {
+            Ok(number @ 0..COUNT) => Ok(Self(number)),
+            _ => Err(err("DB index is out of range")),
+        }
     }
 
     /// Returns the key under which the store keeps `key` of this database.
@@ -34,11 +39,10 @@ impl Database {
             0 => key.clone(),
             number => [&MARK[..], &[number], key].concat().into(),
         };
-        if stored.len() <= MAX_KEY {
-            Ok(stored)
-        } else {
-            Err(err(format_args!("a key may have at most {MAX_KEY} bytes")))
+        if stored.len() > MAX_KEY {
+            return Err(err(format_args!("a key may have at most {MAX_KEY} bytes")));
         }
+        Ok(stored)
     }
 
     /// Returns the database of a key of the store, and the key that its clients see.
@@ -49,8 +53,16 @@ impl Database {
         }
     }
 
-    /// Returns the first key of this database from `stored` on. Only database 0 has a gap.
+    /// Returns a key of the store as its clients see it, without the prefix of its database.
+    pub(super) fn client_key(stored: &Bytes) -> Bytes {
+        let (_, key) = Self::of(stored);
+        key
+    }
+
+    /// Returns the first key of this database from `stored` on. Only database 0 has a gap, in which
+    /// the other databases lie.
     pub(super) fn skip_others(self, stored: Bytes) -> Bytes {
-        if Self::of(&stored).0 == self { stored } else { [&MARK[..], &[COUNT]].concat().into() }
+        let (db, _) = Self::of(&stored);
+        if db == self { stored } else { [&MARK[..], &[COUNT]].concat().into() }
     }
 }

@@ -10,7 +10,7 @@ use datastore::{Expiry, Timestamp};
 use txn2pc::{Compare, MiniTransaction, Op, OpResult};
 
 use super::{
-    command::{Command, ExpireIf, Read, Set, SetReply},
+    command::{Command, ExpireIf, Read, SetIf, SetOptions, SetReply},
     keyspace::Keyspace,
     reply::Reply,
 };
@@ -23,14 +23,16 @@ pub(super) struct Batch {
     op_counts: Vec<usize>,
     /// The indexes of the operations of commands such as `TTL`.
     deadline_reads: Vec<usize>,
-    /// The keys that the first operations write, and the number of those. Filled only when needed.
-    written: (BTreeSet<Bytes>, usize),
+    /// The keys that the first `scanned_ops` operations write. It is filled only when needed.
+    written: BTreeSet<Bytes>,
+    scanned_ops: usize,
 }
 
 impl Batch {
     /// Appends `command`, and returns whether it did.
     pub(super) fn add(&mut self, command: &Command) -> bool {
         let Some(MiniTransaction { compares, ops }) = direct_form(command) else { return false };
+
         // Conditions are checked first, so they would miss the writes of earlier commands. And a key
         // that is created and deleted in one transaction keeps its version, which `WATCH` would miss.
         let deletes =
@@ -39,6 +41,7 @@ impl Batch {
         if keys.any(|key| self.writes(key)) {
             return false;
         }
+
         if matches!(command, Command::Read(_, Read::Deadline(_))) {
             self.deadline_reads.push(self.body.ops.len());
         }
@@ -48,19 +51,28 @@ impl Batch {
         true
     }
 
+    /// Returns whether an operation of the batch writes `key`.
     fn writes(&mut self, key: &Bytes) -> bool {
-        let (keys, count) = &mut self.written;
-        let new = &self.body.ops[std::mem::replace(count, self.body.ops.len())..];
-        keys.extend(new.iter().filter(|(_, op)| !op.is_read_only()).map(|(key, _)| key.clone()));
-        keys.contains(key)
+        for (op_key, op) in &self.body.ops[self.scanned_ops..] {
+            if !op.is_read_only() {
+                self.written.insert(op_key.clone());
+            }
+        }
+        self.scanned_ops = self.body.ops.len();
+        self.written.contains(key)
     }
 
     /// Returns a key for whose `TTL` the replies need the time, given the results of the body.
     pub(super) fn time_needed(&self, results: &[OpResult]) -> Option<&Bytes> {
-        self.deadline_reads.iter().find_map(|index| match results.get(*index)? {
-            OpResult::Read(read) => read.deadline.map(|_| &self.body.ops[*index].0),
-            _ => None,
-        })
+        for &index in &self.deadline_reads {
+            if let Some(OpResult::Read(read)) = results.get(index)
+                && read.deadline.is_some()
+            {
+                let (key, _) = &self.body.ops[index];
+                return Some(key);
+            }
+        }
+        None
     }
 
     /// Returns the replies of the added `commands`, given the results of the committed body. If `now`
@@ -72,91 +84,125 @@ impl Batch {
         now: &Result<Timestamp, Reply>,
     ) -> Vec<Reply> {
         let mut results = self.body.ops.iter().map(|(key, _)| key.clone()).zip(results);
-        let reply = |(command, count): (_, &usize)| {
-            reply(command, results.by_ref().take(*count).collect(), now)
-        };
-        commands.zip(&self.op_counts).map(reply).collect()
+        let mut replies = Vec::with_capacity(self.op_counts.len());
+        for (command, &op_count) in commands.zip(&self.op_counts) {
+            let own_results = results.by_ref().take(op_count).collect();
+            replies.push(reply(command, own_results, now));
+        }
+        replies
     }
 }
 
+/// Returns the minitransaction that executes `command`, or `None` if it has no direct form.
 fn direct_form(command: &Command) -> Option<MiniTransaction> {
-    let each = |keys: Vec<Bytes>, op: Op| keys.into_iter().map(|key| (key, op.clone())).collect();
-    let on = |key: &Bytes, ops: Vec<Op>| ops.into_iter().map(|op| (key.clone(), op)).collect();
     let mut compares = Vec::new();
     let ops = match command {
         Command::Constant(_) | Command::Read(..) | Command::MGet(_) | Command::Exists(_) => {
-            each(command.reads(), Op::Get)
+            command.reads().into_iter().map(|key| (key, Op::Get)).collect()
         }
-        Command::Set(key, value, Set { must_exist, expiry: Some(expiry), reply }) => {
-            let compare = must_exist.map(|it| if it { Compare::Exists } else { Compare::Absent });
-            compares.extend(compare.map(|compare| (key.clone(), compare)));
-            let get = (*reply == SetReply::OldValue).then_some(Op::Get);
-            let expire = (*expiry != Expiry::Never).then_some(Op::Expire(*expiry));
-            on(key, [get, Some(Op::Put(value.clone())), expire].into_iter().flatten().collect())
-        }
-        Command::MSet { pairs, .. } => {
-            compares.extend(command.reads().into_iter().map(|key| (key, Compare::Absent)));
+        Command::Set { key, value, options } => return direct_set(key, value, options),
+        Command::MSet { pairs, if_absent } => {
+            if *if_absent {
+                compares.extend(pairs.iter().map(|(key, _)| (key.clone(), Compare::Absent)));
+            }
             pairs.iter().map(|(key, value)| (key.clone(), Op::Put(value.clone()))).collect()
         }
-        Command::GetDel(key) => on(key, vec![Op::Get, Op::Delete]),
-        Command::Append(key, tail) => on(key, vec![Op::Get, Op::Append(tail.clone())]),
-        Command::IncrBy(key, delta) => {
-            on(key, vec![Op::Add { delta: *delta, min: i64::MIN, max: i64::MAX }])
+        Command::GetDel(key) => vec![(key.clone(), Op::Get), (key.clone(), Op::Delete)],
+        // The reply is the new length, which follows from the old value.
+        Command::Append { key, tail } => {
+            vec![(key.clone(), Op::Get), (key.clone(), Op::Append(tail.clone()))]
         }
-        Command::Del(keys) => each(keys.clone(), Op::Delete),
-        Command::Expire(key, expiry, condition) if *condition == ExpireIf::default() => {
-            on(key, vec![Op::Expire(*expiry)])
+        Command::IncrBy { key, delta } => {
+            vec![(key.clone(), Op::Add { delta: *delta, min: i64::MIN, max: i64::MAX })]
+        }
+        Command::Del(keys) => keys.iter().map(|key| (key.clone(), Op::Delete)).collect(),
+        Command::Expire { key, expiry, condition } if *condition == ExpireIf::default() => {
+            vec![(key.clone(), Op::Expire(*expiry))]
         }
         _ => return None,
     };
     Some(MiniTransaction { compares, ops })
 }
 
+/// Returns the minitransaction of a `SET`. With `KEEPTTL` there is none: a put removes the key's
+/// deadline, so the deadline must be read first.
+fn direct_set(key: &Bytes, value: &Bytes, options: &SetOptions) -> Option<MiniTransaction> {
+    let expiry = options.expiry?;
+    let compares = match options.condition {
+        SetIf::Always => Vec::new(),
+        SetIf::Absent => vec![(key.clone(), Compare::Absent)],
+        SetIf::Present => vec![(key.clone(), Compare::Exists)],
+    };
+
+    let mut ops = Vec::new();
+    if options.reply == SetReply::OldValue {
+        ops.push((key.clone(), Op::Get));
+    }
+    ops.push((key.clone(), Op::Put(value.clone())));
+    if expiry != Expiry::Never {
+        ops.push((key.clone(), Op::Expire(expiry)));
+    }
+    Some(MiniTransaction { compares, ops })
+}
+
+/// Returns the reply to a committed command, given the key and the result of each of its
+/// operations.
 fn reply(
     command: &Command,
     results: Vec<(Bytes, OpResult)>,
     now: &Result<Timestamp, Reply>,
 ) -> Reply {
-    let count = |result| {
-        if results.iter().any(|(_, it)| *it == OpResult::Discarded) {
-            return lost_reply();
-        }
-        Reply::count(results.iter().filter(|(_, it)| *it == result).count())
-    };
-    match (command, &results[..]) {
-        (Command::Set(_, _, Set { reply: SetReply::OkOrNil, .. }), _) => Reply::OK,
-        (Command::Set(_, _, Set { reply: SetReply::OneOrZero, .. }), _) => Reply::flag(true),
-        (Command::MSet { if_absent, .. }, _) => {
-            if *if_absent {
-                Reply::flag(true)
-            } else {
-                Reply::OK
-            }
-        }
-        (Command::IncrBy(..), [(_, OpResult::Sum(sum))]) => Reply::Integer(*sum),
-        (Command::IncrBy(..), _) => lost_reply(),
-        (Command::Del(_), _) => count(OpResult::Deleted(true)),
-        (Command::Expire(..), _) => count(OpResult::DeadlineSet(true)),
-        // The others read their keys first, and the reply follows from that.
-        _ => {
-            let mut keyspace = Keyspace::default();
-            for (key, result) in results {
-                if let OpResult::Read(read) = result {
-                    keyspace.load(key, read);
-                }
-            }
-            if !command.reads().iter().all(|key| keyspace.knows(key)) {
-                return lost_reply();
-            }
-            match (command, now) {
-                (Command::Read(..), Err(error)) if keyspace.time_needed(command).is_some() => {
-                    return error.clone();
-                }
-                (_, now) => keyspace.now = now.clone().unwrap_or_default(),
-            }
-            keyspace.apply(command)
+    match command {
+        // The commit shows that the conditions of these commands have held.
+        Command::Set { options, .. } if options.reply == SetReply::OkOrNil => Reply::OK,
+        Command::Set { options, .. } if options.reply == SetReply::OneOrZero => Reply::Integer(1),
+        Command::MSet { if_absent: true, .. } => Reply::Integer(1),
+        Command::MSet { if_absent: false, .. } => Reply::OK,
+        Command::IncrBy { .. } => match results[..] {
+            [(_, OpResult::Sum(sum))] => Reply::Integer(sum),
+            _ => lost_reply(),
+        },
+        Command::Del(_) => count_results(&results, &OpResult::Deleted(true)),
+        Command::Expire { .. } => count_results(&results, &OpResult::DeadlineSet(true)),
+        _ => reply_from_reads(command, results, now),
+    }
+}
+
+/// Replies with the number of results that equal `wanted`.
+fn count_results(results: &[(Bytes, OpResult)], wanted: &OpResult) -> Reply {
+    if results.iter().any(|(_, result)| *result == OpResult::Discarded) {
+        return lost_reply();
+    }
+    Reply::count(results.iter().filter(|(_, result)| result == wanted).count())
+}
+
+/// Returns the reply to a command whose operations have read its keys before any write. The command
+/// runs once more on the values that were read, and only its reply is kept.
+fn reply_from_reads(
+    command: &Command,
+    results: Vec<(Bytes, OpResult)>,
+    now: &Result<Timestamp, Reply>,
+) -> Reply {
+    let mut keyspace = Keyspace::default();
+    for (key, result) in results {
+        if let OpResult::Read(read) = result {
+            keyspace.load(key, read);
         }
     }
+    if !command.reads().iter().all(|key| keyspace.knows(key)) {
+        return lost_reply();
+    }
+
+    match now {
+        Ok(now) => keyspace.now = *now,
+        Err(error) => {
+            // Of the replies here, only those of `TTL` and its variants depend on the time.
+            if matches!(command, Command::Read(..)) && keyspace.time_needed(command).is_some() {
+                return error.clone();
+            }
+        }
+    }
+    keyspace.apply(command)
 }
 
 /// Returns the reply to a committed command that depends on a result which the store has discarded.

@@ -62,14 +62,16 @@ impl Executor {
         let was_a_group_down = self.account.outages().is_a_group_down();
         if was_a_group_down || !self.unresolved.is_empty() {
             // A block that may be refused runs alone, or the rest of its pipeline would fail with it.
-            let count = job.blocks.iter().take_while(|it| self.check_block(it).is_ok()).count();
+            let count =
+                job.blocks.iter().take_while(|block| self.check_block(block).is_ok()).count();
             job.blocks.truncate(count.max(1));
         }
 
         let count = job.blocks.len();
-        let result = match self.run_in_direct_form(&job).await.transpose() {
-            Some(result) => result,
-            None => Box::pin(self.run_in_general_form(job)).await,
+        let result = match self.run_in_direct_form(&job).await {
+            Ok(Some(replies)) => Ok(replies),
+            Ok(None) => Box::pin(self.run_in_general_form(job)).await,
+            Err(error) => Err(error),
         };
         let replies = result.unwrap_or_else(|error| vec![error; count]);
 
@@ -93,34 +95,46 @@ impl Executor {
                 _ => return Ok(None),
             }
         }
+
         let Some(results) = self.run_direct(&batch.body).await? else { return Ok(None) };
-        let mut now = self.time_for(&batch, &results).await;
+
+        // The writes have been applied, so a failure to get the time must not say "not applied".
         // Libraries raise the first error of a transaction, and the caller must not repeat this one.
+        let mut now = self.time_for(&batch, &results).await;
         let has_multi = job.blocks.iter().any(|block| block.len() > 1);
         if now.is_err() && has_multi && batch.body.ops.iter().any(|(_, op)| !op.is_read_only()) {
             now = Err(Reply::Error("UNKNOWN applied, but the group's time is not known".into()));
         }
+
         let mut replies = batch.replies(commands.into_iter(), results, &now).into_iter();
-        let lengths = job.blocks.iter().map(Vec::len);
-        Ok(Some(lengths.map(|it| Reply::Array(replies.by_ref().take(it).collect())).collect()))
+        let mut block_replies = Vec::with_capacity(job.blocks.len());
+        for block in &job.blocks {
+            block_replies.push(Reply::Array(replies.by_ref().take(block.len()).collect()));
+        }
+        Ok(Some(block_replies))
     }
 
+    /// Runs the job in a queue, and returns the replies of those of its blocks that have run.
     async fn run_in_general_form(&mut self, job: Job) -> Result<Vec<Reply>, Reply> {
         let client = self.client().await?;
         self.check_keys(job.watched.keys())?;
         for block in &job.blocks {
             self.check_block(block)?;
         }
+
+        // The queue takes the job, but after a timeout the keys of the blocks that have run are
+        // needed.
         let writes_of = |block: &Block| block.iter().flat_map(Step::writes).collect::<Vec<_>>();
         let mut writes: Vec<_> = job.blocks.iter().map(writes_of).collect();
         let outcomes = self.context.queues.run(job, Arc::clone(&self.account), client).await;
         writes.truncate(outcomes.len());
-        let reply = |outcome| match outcome {
+
+        let replies = outcomes.into_iter().map(|outcome| match outcome {
             Ok(reply) => reply,
             Err(Failure::Store(error)) => self.write_failure(error, writes.iter().flatten()),
             Err(Failure::Busy(busy)) => busy.into(),
-        };
-        Ok(outcomes.into_iter().map(reply).collect())
+        });
+        Ok(replies.collect())
     }
 
     /// Runs a minitransaction. Returns `None` if it was refused for its content or its size.
@@ -133,13 +147,15 @@ impl Executor {
         }
         let client = self.client().await?;
         self.check_transaction(body)?;
-        let keys = body.keys().map(|key| key.len() + KEY_OVERHEAD);
-        let bytes = keys.chain(body.ops.iter().map(|(_, op)| op.size())).sum();
-        let reads = body.ops.iter().filter(|(_, op)| op.is_read_only()).count();
-        let permit = self.account.store_permit(reads, bytes).await?;
+
+        let key_bytes: usize = body.keys().map(|key| key.len() + KEY_OVERHEAD).sum();
+        let op_bytes: usize = body.ops.iter().map(|(_, op)| op.size()).sum();
+        let read_count = body.ops.iter().filter(|(_, op)| op.is_read_only()).count();
+        let permit = self.account.store_permit(read_count, key_bytes + op_bytes).await?;
         // The outage may have been noticed during the wait for the permit.
         self.check_transaction(body)?;
-        let is_read = body.compares.is_empty() && reads == body.ops.len();
+
+        let is_read = body.compares.is_empty() && read_count == body.ops.len();
         let result = if is_read {
             let reads = client.get_many(body.keys().cloned().collect()).await;
             reads.map(|reads| reads.into_iter().map(OpResult::Read).collect())
@@ -147,6 +163,7 @@ impl Executor {
             let body = body.clone();
             permit.run(async move { client.txn(body).await }).await
         };
+
         match result {
             Ok(results) => Ok(Some(results)),
             Err(error) if is_refused_for_content(&error) => Ok(None),
@@ -161,8 +178,16 @@ impl Executor {
     /// Returns the group's time if the replies of `batch` depend on it, and otherwise 0.
     async fn time_for(&mut self, batch: &Batch, results: &[OpResult]) -> Result<Timestamp, Reply> {
         let Some(key) = batch.time_needed(results) else { return Ok(Timestamp(0)) };
-        let size = |result: &OpResult| Some(result.clone().into_read()?.value?.len());
-        let _charge = self.account.charge(results.iter().filter_map(size).sum());
+
+        // The connection holds the values that it has read while it waits for the time.
+        let mut value_bytes = 0;
+        for result in results {
+            if let OpResult::Read(read) = result {
+                value_bytes += read.value.as_ref().map_or(0, Bytes::len);
+            }
+        }
+        let _charge = self.account.charge(value_bytes);
+
         self.client().await?.time(key).await.map_err(|error| not_applied(error.into()))
     }
 
@@ -171,27 +196,36 @@ impl Executor {
         // Only running a script shows which of its keys it writes.
         let commands = block.iter().filter(|step| matches!(step, Step::Command(_)));
         let writes = commands.flat_map(Step::writes);
-        self.account.outages().check_writes(writes).map_err(|it| not_applied(it.into()))?;
+        self.account.outages().check_writes(writes).map_err(|error| not_applied(error.into()))?;
+
         let keys: Vec<Bytes> = block.iter().flat_map(Step::keys).collect();
         self.check_keys(keys.iter())
     }
 
     /// Fails if `body` needs a group that is down, or a key of an unresolved write.
     fn check_transaction(&self, body: &MiniTransaction) -> Result<(), Reply> {
-        self.account.outages().check_transaction(body).map_err(|it| not_applied(it.into()))?;
+        self.account
+            .outages()
+            .check_transaction(body)
+            .map_err(|error| not_applied(error.into()))?;
         self.check_order(body.keys())
     }
 
     /// Fails if reading one of `keys` needs a group that is down, or if an unresolved write may change it.
     fn check_keys<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) -> Result<(), Reply> {
-        self.account.outages().check_reads(keys.clone()).map_err(|it| not_applied(it.into()))?;
+        let outages = self.account.outages();
+        outages.check_reads(keys.clone()).map_err(|error| not_applied(error.into()))?;
         self.check_order(keys)
     }
 
     /// Fails if an unresolved write may change one of `keys`.
     fn check_order<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) -> Result<(), Reply> {
-        let conflicts = |write: &&UnknownWrite| keys.clone().any(|key| write.keys.contains(key));
-        self.unresolved.iter().find(conflicts).map_or(Ok(()), |write| Err(write.refusal()))
+        for write in &self.unresolved {
+            if keys.clone().any(|key| write.keys.contains(key)) {
+                return Err(write.refusal());
+            }
+        }
+        Ok(())
     }
 
     /// Returns the client, after resolving each earlier write that does not need a group which is down.
@@ -199,8 +233,10 @@ impl Executor {
         let store =
             self.context.shared.store.as_ref().ok_or_else(|| err("this server has no store"))?;
         let client = store.client().await.map_err(|error| try_again(&error.to_string()))?;
+
         let outages = self.account.outages();
-        let can_resolve = |it: &UnknownWrite| outages.check_shards(&it.handle.participants).is_ok();
+        let can_resolve =
+            |write: &UnknownWrite| outages.check_shards(&write.handle.participants).is_ok();
         while let Some(index) = self.unresolved.iter().position(can_resolve) {
             let write = &self.unresolved[index];
             client.transactions().resolve(&write.handle).await.map_err(|_| write.refusal())?;
@@ -220,6 +256,7 @@ impl Executor {
             return not_applied(error);
         };
         let cause = format!("no answer before the timeout; transaction {handle}");
+
         // All blocks of a transaction fail with the same handle.
         if self.unresolved.last().is_none_or(|last| last.handle != handle) {
             // The keys are copied, so that they do not keep their requests in memory.
@@ -228,6 +265,7 @@ impl Executor {
             let _charge = self.account.charge(size_of::<UnknownWrite>() + bytes);
             self.unresolved.push(UnknownWrite { handle, keys, _charge });
         }
+
         Reply::Error(format!("UNKNOWN may have been applied: {cause}"))
     }
 }

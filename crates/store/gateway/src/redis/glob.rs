@@ -19,21 +19,22 @@ impl Default for Glob {
 
 impl Glob {
     pub(super) fn new(pattern: &Bytes) -> Result<Self, Reply> {
-        if pattern.len() <= MAX_PATTERN_BYTES {
-            Ok(Self(pattern.clone()))
-        } else {
-            Err(err(format_args!("a pattern may have at most {MAX_PATTERN_BYTES} bytes")))
+        if pattern.len() > MAX_PATTERN_BYTES {
+            return Err(err(format_args!("a pattern may have at most {MAX_PATTERN_BYTES} bytes")));
         }
+        Ok(Self(pattern.clone()))
     }
 
     /// Returns a prefix that all matches have.
     pub(super) fn prefix(&self) -> Bytes {
-        self.0.slice(..self.0.iter().take_while(|byte| !b"*?[\\".contains(byte)).count())
+        let literal_bytes = self.0.iter().take_while(|byte| !b"*?[\\".contains(byte)).count();
+        self.0.slice(..literal_bytes)
     }
 
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {
         // After a mismatch only the last star takes one more byte, which keeps the time quadratic.
         let mut pattern = &self.0[..];
+        // The pattern after the last star, and the text that this star has not taken.
         let mut last_star = None;
         while let [byte, rest @ ..] = text {
             if let [b'*', after_star @ ..] = pattern {
@@ -50,6 +51,8 @@ impl Glob {
                 return false;
             }
         }
+
+        // The text has ended, and only a star can match an empty text.
         pattern.iter().all(|byte| *byte == b'*')
     }
 }
@@ -65,15 +68,20 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
             return (*literal == byte).then_some(rest);
         }
     };
+
+    // The element is a class, such as `[a-cx]`. A single byte counts as a range of one byte. As in
+    // Redis, the bounds may come in either order, and the end of the pattern also ends the class.
     let mut is_member = false;
     loop {
-        let (a, b, rest) = match class {
+        let (from, to, rest) = match class {
             [b']', rest @ ..] | rest @ [] => return (is_member != is_negated).then_some(rest),
-            [b'\\', literal, rest @ ..] => (literal, literal, rest),
-            [from, b'-', to, rest @ ..] => (from, to, rest),
-            [literal, rest @ ..] => (literal, literal, rest),
+            [b'\\', literal, rest @ ..] => (*literal, *literal, rest),
+            [from, b'-', to, rest @ ..] => (*from, *to, rest),
+            [literal, rest @ ..] => (*literal, *literal, rest),
         };
-        is_member |= (a.min(b)..=a.max(b)).contains(&&byte);
+        if (from.min(to)..=from.max(to)).contains(&byte) {
+            is_member = true;
+        }
         class = rest;
     }
 }

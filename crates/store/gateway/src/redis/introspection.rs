@@ -8,7 +8,7 @@ use super::{
     glob::Glob,
     reply::{Reply, err, syntax_error},
     request::{option, text},
-    table::{COMMANDS, Kind, Spec},
+    table::{self, COMMANDS, Kind, Spec},
 };
 use crate::users::Role;
 
@@ -29,6 +29,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("timeout", "0"),
 ];
 
+/// Executes `INFO`. `wanted` are the names of sections, and none means all.
 pub(super) fn info(wanted: &[Bytes], port: u16, clients: usize, uptime: Duration) -> Reply {
     let server = format!(
         "redis_version:{REDIS_VERSION} server_name:synod synod_version:{} redis_mode:standalone \
@@ -37,6 +38,8 @@ pub(super) fn info(wanted: &[Bytes], port: u16, clients: usize, uptime: Duration
         std::process::id(),
         uptime.as_secs(),
     );
+    // Each section has a title and its fields. A space stands for the line break between two
+    // fields.
     let sections = [
         ("Server", server),
         ("Clients", format!("connected_clients:{clients}")),
@@ -45,38 +48,39 @@ pub(super) fn info(wanted: &[Bytes], port: u16, clients: usize, uptime: Duration
         ("Replication", "role:master connected_slaves:0".into()),
         ("Cluster", "cluster_enabled:0".into()),
     ];
-    let is_wanted = |title: &str| {
-        let names = [title, "all", "default", "everything"].map(str::as_bytes);
-        let is_named = |arg: &Bytes| names.iter().any(|name| arg.eq_ignore_ascii_case(name));
-        wanted.is_empty() || wanted.iter().any(is_named)
-    };
-    let sections = sections.iter().filter(|(title, _)| is_wanted(title));
-    let texts = sections.map(|(title, it)| format!("# {title}\r\n{}\r\n", it.replace(' ', "\r\n")));
-    Reply::Text(Vec::from_iter(texts).join("\r\n"))
+
+    let mut texts = Vec::new();
+    for (title, fields) in sections {
+        if is_section_wanted(title, wanted) {
+            texts.push(format!("# {title}\r\n{}\r\n", fields.replace(' ', "\r\n")));
+        }
+    }
+    Reply::Text(texts.join("\r\n"))
+}
+
+fn is_section_wanted(title: &str, wanted: &[Bytes]) -> bool {
+    let names = [title, "all", "default", "everything"].map(str::as_bytes);
+    let is_named = |arg: &Bytes| names.iter().any(|name| arg.eq_ignore_ascii_case(name));
+    wanted.is_empty() || wanted.iter().any(is_named)
 }
 
 /// Executes `CONFIG` or `COMMAND`. `args` are those after the subcommand.
 pub(super) fn execute(name: &str, args: &[Bytes]) -> Result<Reply, Reply> {
-    let top_level = || COMMANDS.iter().filter(|spec| !spec.name.contains('|'));
+    if args.len() > MAX_NAMES {
+        return Err(syntax_error());
+    }
+
+    let top_level = || COMMANDS.iter().filter(|spec| !spec.is_subcommand());
     Ok(match (name, args) {
-        _ if args.len() > MAX_NAMES => return Err(syntax_error()),
-        ("config|get", patterns) => {
-            let patterns = patterns.iter().map(|it| Glob::new(&option(it).into()));
-            let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
-            let is_wanted = |name: &str| patterns.iter().any(|it| it.matches(name.as_bytes()));
-            let wanted = SETTINGS.iter().filter(|(name, _)| is_wanted(name));
-            Reply::Map(wanted.map(|(name, value)| (*name, Reply::bulk(*value))).collect())
-        }
+        ("config|get", patterns) => config_get(patterns)?,
         ("config|set", [name, ..]) => err(format_args!(
             "Unknown option or number of arguments for CONFIG SET - '{}'",
             text(name)
         )),
         ("command" | "command|info", []) => Reply::Array(top_level().map(describe).collect()),
         ("command|info", names) => {
-            let find = |name: &Bytes| {
-                COMMANDS.iter().find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()))
-            };
-            Reply::Array(names.iter().map(|name| find(name).map_or(Reply::Nil, describe)).collect())
+            let specs = names.iter().map(|name| table::find(name));
+            Reply::Array(specs.map(|spec| spec.map_or(Reply::Nil, describe)).collect())
         }
         ("command|count", _) => Reply::count(top_level().count()),
         ("command|docs", _) => Reply::Map(Vec::new()),
@@ -93,22 +97,47 @@ pub(super) fn execute(name: &str, args: &[Bytes]) -> Result<Reply, Reply> {
     })
 }
 
-fn list(pattern: &Glob) -> Reply {
-    let names = COMMANDS.iter().map(|spec| spec.name).filter(|it| pattern.matches(it.as_bytes()));
-    Reply::Array(names.map(Reply::bulk).collect())
+/// Returns the settings whose names match one of `patterns`.
+fn config_get(patterns: &[Bytes]) -> Result<Reply, Reply> {
+    let mut globs = Vec::new();
+    for pattern in patterns {
+        globs.push(Glob::new(&option(pattern).into())?);
+    }
+
+    let mut settings = Vec::new();
+    for &(name, value) in SETTINGS {
+        if globs.iter().any(|glob| glob.matches(name.as_bytes())) {
+            settings.push((name, Reply::bulk(value)));
+        }
+    }
+    Ok(Reply::Map(settings))
 }
 
-/// Returns a command's name, arity, flags and key positions, and four lists that are empty here.
-fn describe(Spec { name, arity, kind, role, keys: (first, last, step) }: &Spec) -> Reply {
-    let flag = match (kind, role) {
-        (Kind::Script, _) => Some("movablekeys"),
-        (Kind::Data | Kind::Listing, Role::Read) => Some("readonly"),
-        (Kind::Data | Kind::Listing, _) => Some("write"),
-        (Kind::Connection | Kind::Control, _) => None,
+/// Returns the names of the commands that match `pattern`.
+fn list(pattern: &Glob) -> Reply {
+    let matching = COMMANDS.iter().filter(|spec| pattern.matches(spec.name.as_bytes()));
+    Reply::Array(matching.map(|spec| Reply::bulk(spec.name)).collect())
+}
+
+/// Returns a command's entry in the reply of `COMMAND INFO`.
+fn describe(spec: &Spec) -> Reply {
+    let flags = match (spec.kind, spec.role) {
+        (Kind::Script, _) => vec![Reply::status("movablekeys")],
+        (Kind::Data | Kind::Listing, Role::Read) => vec![Reply::status("readonly")],
+        (Kind::Data | Kind::Listing, _) => vec![Reply::status("write")],
+        (Kind::Connection | Kind::Control, _) => Vec::new(),
     };
-    let flags = Reply::Set(flag.map(Reply::status).into_iter().collect());
-    let mut fields = vec![Reply::bulk(*name), Reply::Integer(*arity), flags];
-    fields.extend([*first, *last, *step].map(Reply::Integer));
-    fields.resize(fields.len() + 4, Reply::Set(Vec::new()));
-    Reply::Array(fields)
+    Reply::Array(vec![
+        Reply::bulk(spec.name),
+        Reply::Integer(spec.arity),
+        Reply::Set(flags),
+        Reply::Integer(spec.keys.first),
+        Reply::Integer(spec.keys.last),
+        Reply::Integer(spec.keys.step),
+        // Redis lists the ACL categories, tips, key specifications and subcommands here.
+        Reply::Set(Vec::new()),
+        Reply::Set(Vec::new()),
+        Reply::Set(Vec::new()),
+        Reply::Set(Vec::new()),
+    ])
 }

@@ -38,6 +38,21 @@ impl Default for Cursors {
     }
 }
 
+impl Cursors {
+    /// Returns the key at which `cursor` continues, if this gateway remembers the cursor.
+    fn next_key(&self, cursor: u64) -> Option<Bytes> {
+        lock(&self.0).get(&cursor).cloned()
+    }
+
+    /// Returns a new cursor that continues at `next_key`. It is never 0, which ends a listing.
+    fn add(&self, next_key: &[u8]) -> u64 {
+        let cursor = random_nonce() % (CURSOR_END - 1) + 1;
+        // A copy, so that the cursor does not keep the whole page in memory.
+        lock(&self.0).insert(cursor, Bytes::copy_from_slice(next_key));
+        cursor
+    }
+}
+
 /// The reason why a listing has failed.
 pub(super) enum Error {
     Refused(Reply),
@@ -66,8 +81,37 @@ pub(super) struct Listing {
 pub(super) struct Pages<'a> {
     listing: &'a Listing,
     pattern: Glob,
-    /// Disjoint ranges, the first one last.
+    /// Disjoint ranges in descending order, so that `pop` takes the next one.
     rest: Vec<KeyRange>,
+}
+
+/// The options of `SCAN`.
+struct ScanOptions {
+    pattern: Glob,
+    /// The number of keys to look at. Fewer may match.
+    count: usize,
+    /// Whether `TYPE` is missing or `string`. No key has another type.
+    wants_strings: bool,
+}
+
+impl ScanOptions {
+    fn parse(args: &[Bytes]) -> Result<Self, Reply> {
+        let mut options =
+            Self { pattern: Glob::default(), count: DEFAULT_COUNT, wants_strings: true };
+        for pair in args.chunks(2) {
+            let [name, arg] = pair else { return Err(syntax_error()) };
+            match option(name).as_str() {
+                "match" => options.pattern = Glob::new(arg)?,
+                "count" => match integer_arg(arg)? {
+                    count @ 1.. => options.count = count as usize,
+                    _ => return Err(syntax_error()),
+                },
+                "type" => options.wants_strings = option(arg) == "string",
+                _ => return Err(syntax_error()),
+            }
+        }
+        Ok(options)
+    }
 }
 
 impl Listing {
@@ -82,10 +126,12 @@ impl Listing {
             "scan" => self.scan(&args[1], &args[2..], cursors).await,
             "keys" => self.keys(Glob::new(&args[1])?).await,
             "randomkey" => self.random_key().await,
+            // The only other such command is `DBSIZE`.
             _ => self.count().await,
         }
     }
 
+    /// Executes `SCAN`: returns the next cursor, and the matching keys of one page.
     async fn scan(
         &self,
         cursor: &[u8],
@@ -94,34 +140,28 @@ impl Listing {
     ) -> Result<Reply, Error> {
         let cursor = str::from_utf8(cursor).ok().and_then(|text| text.parse::<u64>().ok());
         let cursor = cursor.ok_or_else(|| err("invalid cursor"))?;
-        let mut pattern = Glob::default();
-        let mut count = DEFAULT_COUNT;
-        let mut wants_strings = true;
-        for pair in options.chunks(2) {
-            match (option(&pair[0]).as_str(), pair.get(1)) {
-                ("match", Some(arg)) => pattern = Glob::new(arg)?,
-                ("count", Some(arg)) if integer_arg(arg)? > 0 => count = integer_arg(arg)? as usize,
-                ("type", Some(arg)) => wants_strings = option(arg) == "string",
-                _ => return Err(syntax_error().into()),
-            }
-        }
+        let ScanOptions { pattern, count, wants_strings } = ScanOptions::parse(options)?;
+
         let mut pages = self.pages(pattern)?;
-        pages.rest.retain(|_| wants_strings);
+        if !wants_strings {
+            pages.rest.clear();
+        }
         // With an unknown cursor the listing begins again. `SCAN` may repeat keys.
-        if let Some(next) = lock(&cursors.0).get(&cursor).cloned().as_ref() {
+        if let Some(next_key) = cursors.next_key(cursor) {
             for range in &mut pages.rest {
-                range.start = next.max(&range.start).clone();
+                if range.start < next_key {
+                    range.start = next_key.clone();
+                }
             }
         }
         let keys = pages.next(count.min(PAGE_KEYS)).await?.unwrap_or_default();
-        let cursor = pages.rest.last().map_or(0, |rest| {
-            let cursor = random_nonce() % (CURSOR_END - 1) + 1;
-            // A copy, so that the cursor does not keep the whole page in memory.
-            lock(&cursors.0).insert(cursor, Bytes::copy_from_slice(&rest.start));
-            cursor
-        });
+
+        let next_cursor = match pages.rest.last() {
+            Some(next_range) => cursors.add(&next_range.start),
+            None => 0,
+        };
         let keys = Reply::Array(keys.iter().map(key_reply).collect());
-        Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), keys]))
+        Ok(Reply::Array(vec![Reply::bulk(next_cursor.to_string()), keys]))
     }
 
     async fn keys(&self, pattern: Glob) -> Result<Reply, Error> {
@@ -162,17 +202,28 @@ impl Listing {
 
     /// Begins to list the keys that match `pattern`.
     pub(super) fn pages(&self, pattern: Glob) -> Result<Pages<'_>, Reply> {
-        // Only the user's own ranges are read, or a cursor would reveal whether other keys exist.
-        let mut prefixes = vec![pattern.prefix()];
-        if self.db.is_some() && !self.user.covers(&prefixes[0]) {
-            let own = self.user.prefixes.iter().map(|prefix| Bytes::from(prefix.clone()));
-            prefixes = own.filter(|prefix| prefix.starts_with(&prefixes[0])).collect();
-            prefixes.sort();
-            prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+        let db = self.db.unwrap_or_default();
+        let mut rest = Vec::new();
+        for prefix in self.prefixes_to_read(pattern.prefix()).iter().rev() {
+            rest.push(KeyRange::prefix(db.stored_key(prefix)?));
         }
-        let stored = prefixes.iter().rev().map(|it| self.db.unwrap_or_default().stored_key(it));
-        let rest = stored.map(|prefix| prefix.map(KeyRange::prefix)).collect::<Result<_, _>>()?;
         Ok(Pages { listing: self, pattern, rest })
+    }
+
+    /// Returns sorted prefixes of disjoint ranges, which have the user's keys that begin with
+    /// `wanted`.
+    fn prefixes_to_read(&self, wanted: Bytes) -> Vec<Bytes> {
+        // A listing of all databases reads the whole store, and each page is filtered.
+        if self.db.is_none() || self.user.covers(&wanted) {
+            return vec![wanted];
+        }
+
+        // Only the user's own ranges are read, or a cursor would reveal whether other keys exist.
+        let own = self.user.prefixes.iter().map(|prefix| Bytes::from(prefix.clone()));
+        let mut prefixes: Vec<_> = own.filter(|prefix| prefix.starts_with(&wanted)).collect();
+        prefixes.sort();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+        prefixes
     }
 }
 
@@ -180,12 +231,15 @@ impl Pages<'_> {
     /// Returns those of the next `limit` keys of the store that match, or `None` at the end.
     pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, Error> {
         let Listing { store, user, account, db, deadline } = self.listing;
-        if deadline.is_some_and(|it| Instant::now() > it) {
+        if deadline.is_some_and(|deadline| Instant::now() > deadline) {
             return Err(err("the listing takes too long").into());
         }
+
+        // A range is empty if a cursor has moved its start past its end.
         self.rest.retain(|range| range.contains(&range.start));
         let Some(range) = self.rest.pop() else { return Ok(None) };
         let end = range.end.clone();
+
         let scan = Scan { range, limit, projection: Projection::Keys };
         let permit = account.store_permit(limit, 0).await.map_err(Reply::from)?;
         let shards = Box::pin(store.shards_of_range(&scan.range)).await.map_err(Error::Store)?;
@@ -194,12 +248,19 @@ impl Pages<'_> {
         drop(permit);
         let _charge =
             account.charge(page.entries.iter().map(|(key, _)| key.len() + ARGUMENT_MEMORY).sum());
-        let next = page.next.map(|next| db.map_or(next.clone(), |db| db.skip_others(next)));
-        self.rest.extend(next.map(|start| KeyRange { start, end }));
+
+        if let Some(next) = page.next {
+            let start = match db {
+                Some(db) => db.skip_others(next),
+                None => next,
+            };
+            self.rest.push(KeyRange { start, end });
+        }
+
         let mut keys = Vec::new();
         for (stored, _) in page.entries {
-            let (its_db, key) = Database::of(&stored);
-            if db.is_none_or(|db| db == its_db) && user.covers(&key) && self.pattern.matches(&key) {
+            let (key_db, key) = Database::of(&stored);
+            if db.is_none_or(|db| db == key_db) && user.covers(&key) && self.pattern.matches(&key) {
                 keys.push(stored);
             }
             account.pace(key.len()).await;
@@ -210,5 +271,5 @@ impl Pages<'_> {
 
 /// Returns a key as its client knows it. It is a copy, so that it does not keep its page in memory.
 fn key_reply(stored: &Bytes) -> Reply {
-    Reply::Bulk(Bytes::copy_from_slice(&Database::of(stored).1))
+    Reply::Bulk(Bytes::copy_from_slice(&Database::client_key(stored)))
 }

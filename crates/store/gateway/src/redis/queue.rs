@@ -19,7 +19,7 @@ use super::{
     command::Command,
     reply::Reply,
     script::{self, Scripts},
-    transaction::Transaction,
+    transaction::{ReadMode, Transaction},
 };
 use crate::{
     budget::{Account, Busy, KEY_OVERHEAD, MAX_WAIT, Permit, UserName},
@@ -74,6 +74,7 @@ pub(super) enum Failure {
 /// For each of a job's first blocks, and at least one, what `EXEC` would reply. The rest has not run.
 type Outcomes = Vec<Result<Reply, Failure>>;
 
+/// A job in a queue, and the place where its connection waits for the outcomes.
 struct Waiter {
     job: Job,
     account: Arc<Account>,
@@ -81,14 +82,33 @@ struct Waiter {
     outcomes: SetOnce<Outcomes>,
 }
 
-/// The blocks of one transaction in their order, each as an index into a job.
-type Members = Vec<(Arc<Waiter>, usize)>;
+/// One block of a transaction.
+#[derive(Clone)]
+struct Member {
+    waiter: Arc<Waiter>,
+    /// The index of the block in the waiter's job.
+    index: usize,
+}
+
+impl Member {
+    fn block(&self) -> &Block {
+        &self.waiter.job.blocks[self.index]
+    }
+}
 
 /// The queues that have jobs, each under the keys of its first job.
 #[derive(Default)]
-pub(super) struct Queues(Mutex<BTreeMap<(UserName, Bytes), Arc<Queue>>>);
+pub(super) struct Queues(Mutex<BTreeMap<QueueName, Arc<Queue>>>);
+
+/// A name under which a job finds a queue. Jobs of different users never share a queue.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueName {
+    user: UserName,
+    key: Bytes,
+}
 
 impl Queues {
+    /// Adds `job` to a queue for one of its keys, or to a new queue, and waits for its outcomes.
     pub(super) async fn run(
         self: &Arc<Self>,
         job: Job,
@@ -98,32 +118,39 @@ impl Queues {
         // A job with `WATCH` runs alone: versions do not show the writes of the jobs before it.
         let count = if job.watched.is_empty() { MAX_QUEUE_KEYS } else { 0 };
         let keys = job.blocks.iter().flatten().flat_map(Step::reads).take(count);
-        let names: Vec<_> = keys.map(|key| (account.user(), key)).collect();
+        let names: Vec<_> = keys.map(|key| QueueName { user: account.user(), key }).collect();
         let waiter =
-            Arc::new(Waiter { job, account, since: Instant::now(), outcomes: <_>::default() });
-        let found = names.iter().find_map(|name| lock(&self.0).get(name).cloned());
+            Arc::new(Waiter { job, account, since: Instant::now(), outcomes: SetOnce::new() });
+
         // All tasks are on one thread, so a queue cannot end between two of these statements.
-        let queue = found.unwrap_or_else(|| {
-            let state = State { max_blocks: MAX_SHARED_BLOCKS, ..State::default() };
-            let queue = Arc::new(Queue { client, state: state.into() });
-            lock(&self.0).extend(names.iter().map(|name| (name.clone(), Arc::clone(&queue))));
-            let queues = Arc::clone(self);
-            let running = Arc::clone(&queue);
-            tokio::spawn(async move {
-                while running.has_jobs() {
-                    running.run_transaction().await;
-                }
-                for name in &names {
-                    lock(&queues.0).remove(name);
-                }
-            });
-            queue
-        });
+        let found = names.iter().find_map(|name| lock(&self.0).get(name).cloned());
+        let queue = found.unwrap_or_else(|| self.start_queue(names, client));
         lock(&queue.state).waiters.push_back(Arc::downgrade(&waiter));
+
         waiter.outcomes.wait().await.clone()
+    }
+
+    /// Adds a queue under `names`, with a task that runs its jobs and removes it once it is empty.
+    fn start_queue(self: &Arc<Self>, names: Vec<QueueName>, client: Client) -> Arc<Queue> {
+        let state = State { max_blocks: MAX_SHARED_BLOCKS, ..State::default() };
+        let queue = Arc::new(Queue { client, state: Mutex::new(state) });
+        lock(&self.0).extend(names.iter().map(|name| (name.clone(), Arc::clone(&queue))));
+
+        let queues = Arc::clone(self);
+        let running = Arc::clone(&queue);
+        tokio::spawn(async move {
+            while running.has_jobs() {
+                running.run_transaction().await;
+            }
+            for name in &names {
+                lock(&queues.0).remove(name);
+            }
+        });
+        queue
     }
 }
 
+/// Jobs that wait for the same keys. The queue runs one transaction at a time.
 struct Queue {
     client: Client,
     state: Mutex<State>,
@@ -133,15 +160,18 @@ struct Queue {
 struct State {
     /// At most one for each connection. They are weak, so that an evicted one frees its job.
     waiters: VecDeque<Weak<Waiter>>,
+    /// The most blocks in the next transaction.
     max_blocks: usize,
     /// Whether the latest attempt has written. The next one then locks its keys, so that gateways
     /// take turns instead of conflicting.
     has_written: bool,
     /// The number of blocks whose keys the latest attempt has read. It may have run fewer.
     chosen: usize,
-    /// The blocks of the latest attempt, its permit for the commit, and why it has got no turn.
-    members: Members,
+    /// The blocks of the latest attempt, in their order.
+    members: Vec<Member>,
+    /// The permit that the latest attempt holds until its commit has ended.
     permit: Option<Permit>,
+    /// Why the latest attempt has got no turn. The store's client cannot pass this error on.
     busy: Option<Busy>,
 }
 
@@ -163,135 +193,180 @@ impl Queue {
     /// Runs the first blocks as one transaction, and answers their jobs.
     async fn run_transaction(&self) {
         let result = self.client.run(|txn| self.attempt(txn)).await;
+
         let mut state = lock(&self.state);
         let members = std::mem::take(&mut state.members);
         let busy = state.busy.take();
-        (state.permit, state.max_blocks) = (None, (2 * state.max_blocks).min(MAX_SHARED_BLOCKS));
+        state.permit = None;
+        state.max_blocks = (2 * state.max_blocks).min(MAX_SHARED_BLOCKS);
+
         let mut outcomes: Outcomes = match result {
             Ok(replies) => replies.into_iter().map(Ok).collect(),
-            // No block may fail for what another has done.
+            // No block may fail for what another has done. So the jobs stay in the queue, and the
+            // transactions get smaller until the block that causes the error runs alone.
             Err(error)
                 if state.chosen > 1 && (is_refused_for_content(&error) || is_refusal(&error)) =>
             {
-                return state.max_blocks = state.chosen / 2;
+                state.max_blocks = state.chosen / 2;
+                return;
             }
-            Err(error) => vec![Err(busy.map_or(error.into(), Failure::Busy)); members.len()],
+            Err(error) => {
+                let failure = busy.map_or(Failure::Store(error), Failure::Busy);
+                vec![Err(failure); members.len()]
+            }
         };
-        for blocks in members.chunk_by(|a, b| Arc::ptr_eq(&a.0, &b.0)) {
-            let answer = blocks[0].0.outcomes.set(outcomes.drain(..blocks.len()).collect());
+
+        for of_one_job in members.chunk_by(|a, b| Arc::ptr_eq(&a.waiter, &b.waiter)) {
+            let job_outcomes = outcomes.drain(..of_one_job.len()).collect();
+            let answer = of_one_job[0].waiter.outcomes.set(job_outcomes);
             assert!(answer.is_ok(), "a job is answered once");
         }
     }
 
+    /// Runs the first blocks in `txn`, and returns their replies. The store's client then commits
+    /// `txn`, and after a conflict calls this function again.
     async fn attempt(&self, txn: Txn) -> Result<Vec<Reply>, Error> {
         let members = self.choose_members();
-        let Some((first, _)) = members.first().cloned() else { return Ok(Vec::new()) };
+        let Some(Member { waiter: first, .. }) = members.first().cloned() else {
+            return Ok(Vec::new());
+        };
+
         // The first connection is charged for the transaction's memory.
-        let result = first.account.until_evicted(self.read_and_execute(txn, members)).await;
-        result.unwrap_or(Err(Busy("large requests").into())).map_err(|failure| match failure {
-            Failure::Store(error) => error,
-            Failure::Busy(busy) => {
-                lock(&self.state).busy = Some(busy);
-                Error::Contended // Ends the transaction. Its jobs get `busy`.
-            }
-        })
+        let busy = match first.account.until_evicted(self.read_and_execute(txn, members)).await {
+            Some(Ok(replies)) => return Ok(replies),
+            Some(Err(Failure::Store(error))) => return Err(error),
+            Some(Err(Failure::Busy(busy))) => busy,
+            None => Busy("large requests"),
+        };
+        lock(&self.state).busy = Some(busy);
+        Err(Error::Contended) // Ends the transaction. Its jobs get `busy`.
     }
 
-    fn choose_members(&self) -> Members {
+    /// Makes the first blocks of the queue, as many as may share a transaction, the members of the
+    /// present attempt.
+    fn choose_members(&self) -> Vec<Member> {
         let mut state = lock(&self.state);
+        let mut members = Vec::new();
         let mut bytes = 0;
-        let waiters = state.waiters.iter().filter_map(Weak::upgrade).take_while(|waiter| {
+        for waiter in state.waiters.iter().filter_map(Weak::upgrade) {
             let is_first = bytes == 0;
             bytes += waiter.job.bytes;
-            is_first || bytes <= MAX_SHARED_BYTES
-        });
-        let blocks = waiters.flat_map(|it| (0..it.job.blocks.len()).map(move |n| (it.clone(), n)));
-        state.members = blocks.take(state.max_blocks).collect();
+            let room = state.max_blocks - members.len();
+            if room == 0 || (!is_first && bytes > MAX_SHARED_BYTES) {
+                break;
+            }
+            for index in 0..waiter.job.blocks.len().min(room) {
+                members.push(Member { waiter: Arc::clone(&waiter), index });
+            }
+        }
+
+        state.members = members;
         state.chosen = state.members.len();
         state.permit = None;
         state.busy = None;
         state.members.clone()
     }
 
+    /// Reads the keys of `members`, executes their blocks, and hands the writes to `txn`.
     async fn read_and_execute(
         &self,
         txn: Txn,
-        mut members: Members,
+        mut members: Vec<Member>,
     ) -> Result<Vec<Reply>, Failure> {
-        let Waiter { account, job: Job { watched, .. }, .. } = &*Arc::clone(&members[0].0);
+        let first = Arc::clone(&members[0].waiter);
+        let account = &first.account;
+        let watched = &first.job.watched;
         let mut transaction = Transaction::new(txn, account);
-        let reads = |members: &Members| steps(members).flat_map(Step::reads).collect::<Vec<_>>();
-        let mut keys = reads(&members);
+
+        let mut keys = known_reads(&members);
         keys.extend(watched.keys().cloned());
         // A key that an outage has locked for reading can be read only without a lock.
         let can_lock = account.outages().check_writes(&keys).is_ok();
         let should_lock = can_lock && lock(&self.state).has_written;
-        let bytes = keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum();
-        let permit = account.store_permit(keys.len(), bytes).await?;
-        transaction.load(keys, should_lock).await?;
+        let mode = if should_lock { ReadMode::Locking } else { ReadMode::Plain };
+
+        let key_bytes = keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum();
+        let read_permit = account.store_permit(keys.len(), key_bytes).await?;
+        transaction.load(keys, mode).await?;
         if should_lock {
             // More jobs have arrived during the wait for the lock. They may use a read from before
             // their arrival only because a locking read is always validated.
             members = self.choose_members();
-            transaction.load(reads(&members), true).await?;
+            transaction.load(known_reads(&members), ReadMode::Locking).await?;
         }
         if !transaction.has_versions(watched).await? {
             return Ok(vec![Reply::NilArray]);
         }
-        drop(permit);
+        drop(read_permit);
+
         let has_scripts = steps(&members).any(|step| matches!(step, Step::Script(_)));
-        let work = execute(transaction, members, (!has_scripts).then(|| Arc::clone(account)));
         let (transaction, replies) = if has_scripts {
+            let work = execute(transaction, members, None);
             Scripts::on_thread(account, || futures_executor::block_on(work)).await??
         } else {
-            work.await?
+            execute(transaction, members, Some(Arc::clone(account))).await?
         };
+
         // A script may have written keys that it has not declared.
         let written = transaction.keyspace.changes().map(|(key, _)| key);
         account.outages().check_writes(written).map_err(Error::from)?;
-        let permit = match transaction.size() {
-            (_, ..=SMALL_COMMIT_BYTES) => None,
-            (keys, bytes) => Some(account.store_permit(0, bytes + keys * KEY_OVERHEAD).await?),
+        let commit_permit = if transaction.bytes() > SMALL_COMMIT_BYTES {
+            let bytes = transaction.bytes() + transaction.keyspace.key_count() * KEY_OVERHEAD;
+            Some(account.store_permit(0, bytes).await?)
+        } else {
+            None
         };
+
+        // The blocks that have not run are left to a later transaction.
         let mut state = lock(&self.state);
         state.members.truncate(replies.len());
         state.has_written = transaction.finish();
-        state.permit = permit;
+        state.permit = commit_permit;
         Ok(replies)
     }
 }
 
-fn steps(members: &Members) -> impl Iterator<Item = &Step> {
-    members.iter().flat_map(|(waiter, index)| &waiter.job.blocks[*index])
+fn steps(members: &[Member]) -> impl Iterator<Item = &Step> {
+    members.iter().flat_map(Member::block)
+}
+
+/// Returns the keys that `members` are known to read before they run.
+fn known_reads(members: &[Member]) -> Vec<Bytes> {
+    steps(members).flat_map(Step::reads).collect()
 }
 
 /// Executes the first blocks, and returns their replies. A script blocks the thread. On the gateway's
 /// own thread, the work takes turns on the account `paced`.
 async fn execute(
     mut transaction: Transaction,
-    members: Members,
+    members: Vec<Member>,
     paced: Option<Arc<Account>>,
 ) -> Result<(Transaction, Vec<Reply>), Error> {
-    let mut all = Vec::new();
+    let mut block_replies = Vec::new();
     let started_at = Instant::now();
-    for (waiter, index) in members {
+    for member in members {
         let before = transaction.keyspace.checkpoint();
-        let mut replies = Vec::new();
-        let is_first = all.is_empty();
+        let is_first = block_replies.is_empty();
         let deadline = started_at + if is_first { script::MAX_DURATION } else { DEFER_AFTER };
         let is_deferred = || !is_first && Instant::now() > deadline;
-        for step in waiter.job.blocks[index].iter().take_while(|_| !is_deferred()) {
+
+        let mut step_replies = Vec::new();
+        for step in member.block() {
+            if is_deferred() {
+                break;
+            }
             let reply = match step {
                 Step::Command(command) => transaction.call(command).await?,
                 Step::Script(call) => call.run(&mut transaction, deadline)?,
             };
             transaction.reply_bytes += reply.size();
             transaction.check_size()?;
-            replies.push(reply);
+            step_replies.push(reply);
             if let Some(account) = &paced {
                 account.pace(transaction.keyspace.value_bytes(&step.reads())).await;
             }
         }
+
         // Three kinds of block must begin a new transaction. A slow one would use up the timeout of
         // those before it. A listing would miss their writes. And a key that is created and deleted
         // in one transaction keeps its version, which `WATCH` would miss.
@@ -303,13 +378,14 @@ async fn execute(
             transaction.keyspace = before;
             break;
         }
-        all.push(Reply::Array(replies));
+
+        block_replies.push(Reply::Array(step_replies));
         if transaction.reply_bytes > MAX_SHARED_BYTES || started_at.elapsed() > MAX_SHARED_DURATION
         {
             break;
         }
     }
-    Ok((transaction, all))
+    Ok((transaction, block_replies))
 }
 
 /// Returns whether a transaction was not applied, but a part of it might be.

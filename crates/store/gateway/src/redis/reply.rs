@@ -65,20 +65,21 @@ impl Reply {
         Self::Integer(count as i64)
     }
 
+    /// Returns 1 or 0. Commands reply with these integers for yes and no.
     pub(super) fn flag(is_set: bool) -> Self {
         Self::Integer(is_set.into())
     }
 
     /// Returns about the size of the encoded reply, in bytes.
     pub(super) fn size(&self) -> usize {
-        ITEM_OVERHEAD
-            + match self {
-                Self::Status(bytes) | Self::Bulk(bytes) => bytes.len(),
-                Self::Error(text) | Self::Text(text) => text.len(),
-                Self::Integer(_) | Self::Nil | Self::NilArray => 0,
-                Self::Array(items) | Self::Set(items) => items.iter().map(Self::size).sum(),
-                Self::Map(pairs) => pairs.iter().map(|(_, value)| value.size()).sum(),
-            }
+        let content_bytes = match self {
+            Self::Status(bytes) | Self::Bulk(bytes) => bytes.len(),
+            Self::Error(text) | Self::Text(text) => text.len(),
+            Self::Integer(_) | Self::Nil | Self::NilArray => 0,
+            Self::Array(items) | Self::Set(items) => items.iter().map(Self::size).sum(),
+            Self::Map(pairs) => pairs.iter().map(|(_, value)| value.size()).sum(),
+        };
+        ITEM_OVERHEAD + content_bytes
     }
 
     /// Appends the reply to `output`.
@@ -114,10 +115,12 @@ impl Reply {
     }
 }
 
+/// Appends a line. In RESP, its first character tells the `kind` of the value.
 fn line(output: &mut BytesMut, kind: char, content: impl Display) {
     write!(output, "{kind}{content}\r\n").expect("the buffer grows as needed");
 }
 
+/// Appends a line with the length of `bytes`, and then the bytes, which may contain line breaks.
 fn string(output: &mut BytesMut, kind: char, bytes: &[u8]) {
     line(output, kind, bytes.len());
     output.reserve(bytes.len() + 2);

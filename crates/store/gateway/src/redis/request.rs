@@ -14,14 +14,16 @@ use super::reply::{ITEM_OVERHEAD, Reply, err};
 pub(super) const MAX_REQUEST_BYTES: usize = 2 * txn2pc::MAX_BYTES;
 /// The memory of an argument until its command has run, besides its content, in bytes.
 pub(super) const ARGUMENT_MEMORY: usize = 160;
+const LINE_END: &[u8] = b"\r\n";
 
 struct Limits {
     /// The size beyond which a request's arguments are dropped, in bytes.
     request_bytes: usize,
-    /// The length of a line, the number of arguments and their length, beyond which the connection
-    /// is closed.
+    /// The length of a line beyond which the connection is closed, in bytes.
     line_bytes: usize,
+    /// The announced number of arguments beyond which the connection is closed.
     args: i64,
+    /// The announced length of an argument beyond which the connection is closed, in bytes.
     arg_bytes: i64,
 }
 
@@ -63,6 +65,7 @@ impl Request {
 #[derive(Default)]
 pub(super) struct Decoder {
     request: Request,
+    /// The arguments that the request has announced, and that are not complete yet.
     missing_args: usize,
     /// The bytes that are missing of the current argument, including its line end.
     missing_bytes: usize,
@@ -89,8 +92,10 @@ impl Decoder {
             } else {
                 return Ok(None);
             }
+
             if self.missing_args == 0 {
                 let request = take(&mut self.request);
+                // An empty line or an empty array is no request, and gets no reply.
                 if !request.args.is_empty() || request.is_too_large {
                     return Ok(Some(request));
                 }
@@ -103,6 +108,7 @@ impl Decoder {
         self.request.memory() + self.partial.capacity()
     }
 
+    /// Takes the next line with its end. Returns `None` if the end has not arrived.
     fn read_line(
         &mut self,
         input: &mut BytesMut,
@@ -113,58 +119,80 @@ impl Decoder {
         if self.partial.len() + length > limits.line_bytes {
             return Err(protocol_error("too big inline request".into()));
         }
+
         self.partial.extend_from_slice(&input[..length]);
         input.advance(length);
-        Ok(found.map(|_| take(&mut self.partial)))
+        Ok(if found.is_some() { Some(take(&mut self.partial)) } else { None })
     }
 
+    /// Parses a line. `GET a` arrives either as these words in one line, or as the lines `*2`,
+    /// `$3`, `GET`, `$1` and `a`. Of those, `GET` and `a` are read as arguments, and not as lines.
     fn parse_line(&mut self, line: &[u8], limits: &Limits) -> Result<(), String> {
-        let length = || integer(line[1..].strip_suffix(b"\r\n")?);
         self.request.wire_bytes += line.len();
-        match (line[0], self.missing_args) {
-            (b'*', 0) => {
-                let count = length().filter(|count| *count <= limits.args);
-                self.missing_args = count.ok_or("invalid multibulk length")?.max(0) as usize;
-            }
-            (_, 0) if is_http(line) => return Err("this port speaks Redis, not HTTP".into()),
-            (_, 0) => {
-                self.request.kept_bytes = line.len();
-                self.request.args = split_words(line).ok_or("unbalanced quotes in request")?;
-            }
-            (b'$', _) => {
-                let bytes = length().filter(|bytes| (0..=limits.arg_bytes).contains(bytes));
-                let bytes = bytes.ok_or("invalid bulk length")? as usize;
-                self.missing_bytes = bytes + 2;
-                self.request.wire_bytes += self.missing_bytes;
-                self.request.is_too_large |=
-                    bytes > MAX_VALUE || self.request.size() > limits.request_bytes;
-            }
-            (other, _) => return Err(format!("expected '$', got '{}'", char::from(other))),
+        if self.missing_args > 0 {
+            return self.begin_argument(line, limits);
+        }
+
+        if line[0] == b'*' {
+            let count = announced_length(line).filter(|count| *count <= limits.args);
+            self.missing_args = count.ok_or("invalid multibulk length")?.max(0) as usize;
+        } else if is_http(line) {
+            return Err("this port speaks Redis, not HTTP".into());
+        } else {
+            self.request.kept_bytes = line.len();
+            self.request.args = split_words(line).ok_or("unbalanced quotes in request")?;
         }
         Ok(())
     }
 
-    /// Returns whether the current argument is complete.
+    /// Parses the line that announces the length of an argument, such as `$3`.
+    fn begin_argument(&mut self, line: &[u8], limits: &Limits) -> Result<(), String> {
+        if line[0] != b'$' {
+            return Err(format!("expected '$', got '{}'", char::from(line[0])));
+        }
+        let length = announced_length(line).filter(|bytes| (0..=limits.arg_bytes).contains(bytes));
+        let length = length.ok_or("invalid bulk length")? as usize;
+
+        self.missing_bytes = length + LINE_END.len();
+        self.request.wire_bytes += self.missing_bytes;
+        if length > MAX_VALUE || self.request.size() > limits.request_bytes {
+            self.request.is_too_large = true;
+        }
+        Ok(())
+    }
+
+    /// Takes what has arrived of the current argument. Returns whether the argument is complete.
     fn read_argument(&mut self, input: &mut BytesMut) -> bool {
         let available = input.len().min(self.missing_bytes);
+        let is_complete = available == self.missing_bytes;
+
         if !self.request.is_too_large {
-            // It doubles up to the announced length, so that announcing alone takes no memory.
+            // The buffer doubles up to the announced length, so that announcing alone takes no
+            // memory.
             let length = self.partial.len() + available;
             if length > self.partial.capacity() {
                 self.partial.reserve_exact(length.min(self.missing_bytes));
             }
             self.partial.extend_from_slice(&input[..available]);
-            if available == self.missing_bytes {
-                self.partial.truncate(self.partial.len() - 2);
+            if is_complete {
+                self.partial.truncate(self.partial.len() - LINE_END.len());
                 self.request.kept_bytes += self.partial.len();
                 self.request.args.push(take(&mut self.partial).into());
             }
         }
+
         input.advance(available);
         self.missing_bytes -= available;
-        self.missing_args -= usize::from(self.missing_bytes == 0);
-        self.missing_bytes == 0
+        if is_complete {
+            self.missing_args -= 1;
+        }
+        is_complete
     }
+}
+
+/// Returns the number in a line such as `*2` or `$3`.
+fn announced_length(line: &[u8]) -> Option<i64> {
+    integer(line[1..].strip_suffix(LINE_END)?)
 }
 
 /// Returns whether `line` begins an HTTP request, or is its `Host` header. A web page can make a
@@ -174,30 +202,35 @@ fn is_http(line: &[u8]) -> bool {
     let first = option(words.next().unwrap_or_default());
     first == "post"
         || first.starts_with("host:")
-        || words.skip(1).last().is_some_and(|it| it.starts_with(b"HTTP/"))
+        || words.skip(1).last().is_some_and(|version| version.starts_with(b"HTTP/"))
 }
 
 /// Splits a line at white space. A word may end in a part in quotes, which may have escapes.
 fn split_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     while let rest @ [_, ..] = line.trim_ascii_start() {
-        let end = rest.iter().position(|it| it.is_ascii_whitespace() || b"\"'".contains(it));
+        let end = rest.iter().position(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte));
         let (bare, rest) = rest.split_at(end.unwrap_or(rest.len()));
         let mut word = bare.to_vec();
         line = match rest {
             [quote @ (b'"' | b'\''), rest @ ..] => unquote(*quote, rest, &mut word)?,
             rest => rest,
         };
-        line.first().is_none_or(u8::is_ascii_whitespace).then(|| words.push(word.into()))?;
+
+        // A closing quote must end its word.
+        if line.first().is_some_and(|byte| !byte.is_ascii_whitespace()) {
+            return None;
+        }
+        words.push(word.into());
     }
     Some(words)
 }
 
-/// Appends `text` up to the closing `quote` to `word`, and returns what follows.
+/// Appends `text` up to the closing `quote` to `word`, and returns what follows. Between double
+/// quotes a backslash begins an escape. Between single quotes only `\'` is an escape.
 fn unquote<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
-        let byte;
-        (byte, text) = match (quote, text) {
+        let (byte, rest) = match (quote, text) {
             (_, []) => return None,
             (_, [first, rest @ ..]) if *first == quote => return Some(rest),
             (b'"', [b'\\', b'x', a, b, rest @ ..]) if let Ok(byte) = hex::decode([*a, *b]) => {
@@ -206,12 +239,12 @@ fn unquote<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a 
             (b'"', [b'\\', b'n', rest @ ..]) => (b'\n', rest),
             (b'"', [b'\\', b'r', rest @ ..]) => (b'\r', rest),
             (b'"', [b'\\', b't', rest @ ..]) => (b'\t', rest),
-            (b'"', [b'\\', byte, rest @ ..]) | (_, [b'\\', byte @ b'\'', rest @ ..]) => {
-                (*byte, rest)
-            }
+            (b'"', [b'\\', byte, rest @ ..]) => (*byte, rest),
+            (b'\'', [b'\\', b'\'', rest @ ..]) => (b'\'', rest),
             (_, [byte, rest @ ..]) => (*byte, rest),
         };
         word.push(byte);
+        text = rest;
     }
 }
 

@@ -1,12 +1,17 @@
 //! One connection's commands: who may run them, `MULTI` and `WATCH`, and pipelines.
 
-use std::{collections::VecDeque, mem::take, sync::Arc, time::Instant};
+use std::{
+    collections::{VecDeque, btree_map::Entry},
+    mem::take,
+    sync::Arc,
+    time::Instant,
+};
 
 use bytes::{Bytes, BytesMut};
 use txn2pc::{MAX_OPERATIONS, MiniTransaction, Op, OpResult};
 
 use super::{
-    client::{Client, Context, no_login},
+    client::{Client, Context, LatestCommand, no_login},
     command::{Command, value_too_large},
     database::Database,
     executor::{Executor, not_applied},
@@ -48,10 +53,13 @@ pub(super) struct Session {
 /// The commands since `MULTI`.
 #[derive(Default)]
 struct Multi {
+    /// Each command with its arguments.
     queued: Vec<(&'static Spec, Vec<Bytes>)>,
-    /// The sums of [`Request::size`] and [`Request::memory`].
+    /// The sum of [`Request::size`].
     bytes: usize,
+    /// The sum of [`Request::memory`].
     memory: usize,
+    /// Whether a command was refused instead of queued. `EXEC` then runs none of the commands.
     has_error: bool,
 }
 
@@ -70,13 +78,12 @@ impl Session {
         lock(&context.clients).insert(client.id, client.clone());
         let early_replies = account.charge(0);
         let executor = Executor::new(Arc::clone(&context), account);
-        let (multi, watch) = Default::default();
         Self {
             context,
             client,
             executor,
-            multi,
-            watch,
+            multi: None,
+            watch: Watch::default(),
             max_blocks: MAX_BATCH,
             early_replies,
             is_closing: false,
@@ -106,50 +113,72 @@ impl Session {
             replies.push(self.run_one(&pending[0]).await);
         }
         self.early_replies.set(0);
+
         let elapsed = started_at.elapsed();
         for (name, reply) in replies {
             let request = pending.pop_front().expect("each reply has a request");
-            self.client.latest = (name, request.wire_bytes, started_at);
+            self.client.latest = LatestCommand { name, wire_bytes: request.wire_bytes, started_at };
             self.context.shared.metrics.request(Protocol::Redis, name, outcome(&reply), elapsed);
-            match self.client.muted_replies {
-                0 => reply.encode(self.client.resp, output),
-                _ => self.client.muted_replies -= 1,
+            if self.client.muted_replies > 0 {
+                self.client.muted_replies -= 1;
+            } else {
+                reply.encode(self.client.resp, output);
             }
         }
-        self.is_closing |= self.client.failed_logins >= MAX_FAILED_LOGINS;
+
+        if self.client.failed_logins >= MAX_FAILED_LOGINS {
+            self.is_closing = true;
+        }
         self.publish();
     }
 
     /// Runs the first requests as one transaction, as far as they are commands on keys, scripts, or
     /// whole `MULTI` blocks of these. Returns the names and replies of those that have run, if any.
     async fn run_batch(&mut self, mut pending: &[Request]) -> Vec<(&'static str, Reply)> {
-        let Some(user) = self.user().filter(|_| self.multi.is_none()) else { return Vec::new() };
+        if self.multi.is_some() {
+            return Vec::new();
+        }
+        let Some(user) = self.user() else { return Vec::new() };
+
+        // For each block, `block_specs` has the command of each request, also `MULTI` and `EXEC`.
         let mut job = Job::default();
-        let mut blocks = Vec::new();
-        while blocks.len() < self.max_blocks
+        let mut block_specs = Vec::new();
+        while block_specs.len() < self.max_blocks
             && let Some(specs) = self.first_block(pending, &user)
         {
             let requests = pending.split_off(..specs.len()).expect("the block is pending");
-            let commands =
-                specs.iter().zip(requests).filter(|(spec, _)| spec.kind != Kind::Control);
-            let commands: Vec<_> = commands.map(|(spec, request)| (*spec, &request.args)).collect();
+            let commands: Vec<_> = specs
+                .iter()
+                .zip(requests)
+                .filter(|(spec, _)| spec.kind != Kind::Control)
+                .map(|(spec, request)| (*spec, &request.args))
+                .collect();
+            block_specs.push(specs);
+
             match self.prepare_block(&commands, &user).await {
                 Ok(block) => job.blocks.push(block),
+                // The earlier blocks have not run either, so they get the same error.
                 Err(error) => {
-                    blocks.push(specs);
-                    return blocks.iter().flat_map(|it| block_replies(it, error.clone())).collect();
+                    return block_specs
+                        .iter()
+                        .flat_map(|specs| block_replies(specs, error.clone()))
+                        .collect();
                 }
             }
             job.bytes += requests.iter().map(Request::size).sum::<usize>();
-            blocks.push(specs);
         }
+
+        // A block without a reply stays pending and is prepared again. To waste less of that work,
+        // the next job is only as long as the part of this job that has run.
         let replies = self.executor.run(job).await;
-        self.max_blocks = if replies.len() < blocks.len() {
+        self.max_blocks = if replies.len() < block_specs.len() {
             replies.len().max(1)
         } else {
             self.max_blocks.max(2 * replies.len())
         };
-        blocks.iter().zip(replies).flat_map(|(specs, reply)| block_replies(specs, reply)).collect()
+
+        let answered = block_specs.iter().zip(replies);
+        answered.flat_map(|(specs, reply)| block_replies(specs, reply)).collect()
     }
 
     /// Returns the commands of the block with which `requests` begin, if it can join a batch.
@@ -158,44 +187,67 @@ impl Session {
         let mut specs = Vec::new();
         for request in requests {
             let spec = admit(request, user).ok()?;
+            let is_in_multi = !specs.is_empty();
             specs.push(spec);
-            match (spec.kind, spec.name, specs.len()) {
-                (Kind::Data | Kind::Script, _, 1) | (_, "exec", 2..) => return Some(specs),
-                (Kind::Data | Kind::Script, ..) => {}
-                (_, "multi", 1) if !is_watching => {}
-                _ => break,
+            match (spec.kind, spec.name) {
+                (Kind::Data | Kind::Script, _) if is_in_multi => {}
+                (Kind::Data | Kind::Script, _) => return Some(specs),
+                // A block that `WATCH` guards needs a transaction of its own.
+                (_, "multi") if !is_in_multi && !is_watching => {}
+                (_, "exec") if is_in_multi => return Some(specs),
+                _ => return None,
             }
         }
         None
     }
 
+    /// Runs a request that cannot join a batch. Returns the name of its command, and its reply.
     async fn run_one(&mut self, request: &Request) -> (&'static str, Reply) {
         let name = option(request.args.first().map_or(&[], |name| name));
-        let no_keys =
-            || Arc::new(Permissions { role: Role::Read, prefixes: Vec::new(), scripts: false });
-        let needs_no_login = matches!(&*name, "auth" | "hello" | "quit" | "reset");
-        let user = self.user().or_else(|| needs_no_login.then(no_keys)).ok_or_else(no_login);
-        let admitted = user.and_then(|user| Ok((self.admit_to_multi(request, &user)?, user)));
-        let (spec, user) = match admitted {
-            Ok(admitted) => admitted,
-            Err(error) => {
-                for multi in &mut self.multi {
-                    multi.has_error = true;
-                }
-                // A request that is too large has lost its arguments.
-                let names_keys = request.args.len() > 1 || request.is_too_large;
-                if name == "watch" && names_keys {
-                    self.watch.refusal = Some(exec_abort());
-                }
-                return ("unknown", error);
-            }
+        let Some(user) = self.user_for(&name) else {
+            return self.refuse(request, &name, no_login());
         };
+        let spec = match self.admit_to_multi(request, &user) {
+            Ok(spec) => spec,
+            Err(error) => return self.refuse(request, &name, error),
+        };
+
+        // `CLIENT INFO` and `CLIENT LIST` show themselves as the latest command.
         if spec.kind == Kind::Connection {
-            self.client.latest = (spec.name, request.wire_bytes, Instant::now());
+            self.client.latest = LatestCommand {
+                name: spec.name,
+                wire_bytes: request.wire_bytes,
+                started_at: Instant::now(),
+            };
             self.publish();
         }
+
         let result = Box::pin(self.execute(spec, &request.args, user)).await;
         (spec.name, result.unwrap_or_else(|error| error))
+    }
+
+    /// Returns the permissions with which the command `name` runs, or `None` if the client must log
+    /// in first. The commands that need no login touch no key, so the lowest role does for them.
+    fn user_for(&self, name: &str) -> Option<Arc<Permissions>> {
+        let user = self.user();
+        if user.is_none() && matches!(name, "auth" | "hello" | "quit" | "reset") {
+            let lowest = Permissions { role: Role::Read, prefixes: Vec::new(), scripts: false };
+            return Some(Arc::new(lowest));
+        }
+        user
+    }
+
+    /// Answers a request that is not admitted. If it belongs to a transaction, `EXEC` will fail.
+    fn refuse(&mut self, request: &Request, name: &str, error: Reply) -> (&'static str, Reply) {
+        if let Some(multi) = &mut self.multi {
+            multi.has_error = true;
+        }
+        // A request that is too large has lost its arguments.
+        let names_keys = request.args.len() > 1 || request.is_too_large;
+        if name == "watch" && names_keys {
+            self.watch.refusal = Some(exec_abort());
+        }
+        ("unknown", error)
     }
 
     /// Like [`admit`], with the further rules between `MULTI` and `EXEC`.
@@ -205,22 +257,25 @@ impl Session {
         user: &Permissions,
     ) -> Result<&'static Spec, Reply> {
         let spec = admit(request, user)?;
-        let Some(multi) = self.multi.as_mut().filter(|_| spec.kind != Kind::Control) else {
+        let Some(multi) = &mut self.multi else { return Ok(spec) };
+        if spec.kind == Kind::Control {
             return Ok(spec);
-        };
+        }
+
         multi.bytes += request.size();
         if multi.bytes > MAX_REQUEST_BYTES {
             return Err(err(format_args!("a transaction may queue {MAX_REQUEST_BYTES} bytes")));
         }
         multi.memory += request.memory();
+
         // Listing is not atomic, and a login could be tried many times at once.
         if spec.kind == Kind::Listing || matches!(spec.name, "auth" | "hello") {
-            Err(err("Command not allowed inside a transaction"))
-        } else {
-            Ok(spec)
+            return Err(err("Command not allowed inside a transaction"));
         }
+        Ok(spec)
     }
 
+    /// Executes an admitted command, or queues it if it comes between `MULTI` and `EXEC`.
     async fn execute(
         &mut self,
         spec: &'static Spec,
@@ -230,11 +285,7 @@ impl Session {
         match (spec.name, &mut self.multi) {
             ("quit", _) => self.is_closing = true,
             ("reset", _) => {
-                let Client { id, endpoints, connected_at, failed_logins, .. } = self.client;
-                self.client = Client::new(id, endpoints);
-                self.client.connected_at = connected_at;
-                self.client.failed_logins = failed_logins;
-                self.end_transaction();
+                self.reset();
                 return Ok(Reply::status("RESET"));
             }
             ("multi", None) => self.multi = Some(Multi::default()),
@@ -244,7 +295,9 @@ impl Session {
             ("exec", None) => return Err(err("EXEC without MULTI")),
             ("exec", Some(_)) => return self.exec(user).await,
             ("discard", None) => return Err(err("DISCARD without MULTI")),
-            ("discard", Some(_)) | ("unwatch", None) => drop(self.end_transaction()),
+            ("discard", Some(_)) | ("unwatch", None) => {
+                self.end_transaction();
+            }
             (_, Some(multi)) => {
                 multi.queued.push((spec, args.to_vec()));
                 return Ok(Reply::status("QUEUED"));
@@ -257,6 +310,15 @@ impl Session {
             }
         }
         Ok(Reply::OK)
+    }
+
+    /// Executes `RESET`. The failed logins still count, or a client could guess passwords forever.
+    fn reset(&mut self) {
+        let Client { id, endpoints, connected_at, failed_logins, .. } = self.client;
+        self.client = Client::new(id, endpoints);
+        self.client.connected_at = connected_at;
+        self.client.failed_logins = failed_logins;
+        self.end_transaction();
     }
 
     /// Prepares the commands of a block. Each keeps its own error, unless it is told to try again.
@@ -273,7 +335,8 @@ impl Session {
                 bytes += reply.size();
                 if outcome(reply) == Outcome::Unavailable {
                     return Err(reply.clone());
-                } else if bytes > MAX_REQUEST_BYTES {
+                }
+                if bytes > MAX_REQUEST_BYTES {
                     return Err(not_applied(txn2pc::Error::TooLarge));
                 }
                 self.early_replies.set(bytes);
@@ -292,12 +355,12 @@ impl Session {
                 Ok(call) => return Step::Script(call),
                 Err(error) => error,
             },
-            _ if spec.name == "script|load" => self
-                .context
-                .scripts
-                .load(&args[2], &self.executor.account)
-                .await
-                .map_or_else(|error| error, Reply::bulk),
+            _ if spec.name == "script|load" => {
+                match self.context.scripts.load(&args[2], &self.executor.account).await {
+                    Ok(digest) => Reply::bulk(digest),
+                    Err(error) => error,
+                }
+            }
             _ => self.client.execute(spec.name, args, &self.context).unwrap_or_else(|error| error),
         };
         Step::Command(Command::Constant(reply))
@@ -312,6 +375,7 @@ impl Session {
         self.context.scripts.parse(args, listing, Arc::clone(&self.context.cursors)).await
     }
 
+    /// Executes `EXEC`: runs the queued commands as one block, unless a watched key has changed.
     async fn exec(&mut self, user: Arc<Permissions>) -> Result<Reply, Reply> {
         let (multi, watch) = self.end_transaction();
         if multi.has_error {
@@ -321,13 +385,14 @@ impl Session {
             return Err(refusal);
         }
         // The user may have been restricted since it sent the commands.
-        let watched = watch.keys.keys().map(|key| Database::of(key).1);
-        let allowed = multi.queued.iter().try_for_each(|(spec, args)| spec.authorize(args, &user));
-        if let Err(Reply::Error(cause)) = allowed.and(table::authorize_keys(watched, &user)) {
+        if let Err(Reply::Error(cause)) = authorize_transaction(&multi, &watch, &user) {
             return Err(Reply::Error(format!(
                 "EXECABORT Transaction discarded because of: {cause}"
             )));
         }
+
+        // Commands such as `SELECT` take effect while the block is prepared. If the block does not
+        // commit, they are undone.
         let before = self.client.clone();
         let reply = match self.prepare_block(&multi.queued, &user).await {
             Ok(block) => {
@@ -337,11 +402,12 @@ impl Session {
             Err(error) => error,
         };
         if !matches!(reply, Reply::Array(_)) {
-            self.client = before; // Undoes `SELECT`.
+            self.client = before;
         }
         Ok(reply)
     }
 
+    /// Forgets the queued commands and the watched keys, and returns them.
     fn end_transaction(&mut self) -> (Multi, Watch) {
         (self.multi.take().unwrap_or_default(), take(&mut self.watch))
     }
@@ -366,26 +432,30 @@ impl Session {
         if self.watch.keys.len() + keys.len() > MAX_WATCHED {
             return Err(err(format_args!("a connection may watch {MAX_WATCHED} keys")));
         }
-        let mut count = keys.len();
-        while let Some(part) = keys.chunks(count).next() {
-            let ops = part.iter().map(|key| Ok((self.client.db.stored_key(key)?, Op::Get)));
-            let body =
-                MiniTransaction { compares: Vec::new(), ops: ops.collect::<Result<_, Reply>>()? };
-            let results = match self.executor.run_direct(&body).await? {
-                Some(results) => results,
-                None if count == 1 => return Err(not_applied(txn2pc::Error::Contended)),
-                // The values do not fit into one reply.
-                None => {
-                    count /= 2;
-                    continue;
+
+        // All keys are read at once. If their values do not fit into one reply, the parts are
+        // halved.
+        let mut part_length = keys.len();
+        while let Some(part) = keys.chunks(part_length).next() {
+            let mut body = MiniTransaction::default();
+            for key in part {
+                body.ops.push((self.client.db.stored_key(key)?, Op::Get));
+            }
+            let Some(results) = self.executor.run_direct(&body).await? else {
+                if part_length == 1 {
+                    return Err(not_applied(txn2pc::Error::Contended));
                 }
+                part_length /= 2;
+                continue;
             };
-            for (key, read) in body.keys().zip(results.into_iter().filter_map(OpResult::into_read))
-            {
-                self.watch.keys.entry(key.clone()).or_insert_with(|| {
+
+            // A key that is watched already keeps its earlier version.
+            let reads = results.into_iter().filter_map(OpResult::into_read);
+            for (key, read) in body.keys().zip(reads) {
+                if let Entry::Vacant(entry) = self.watch.keys.entry(key.clone()) {
+                    entry.insert(read.version);
                     self.watch.memory += key.len() + ARGUMENT_MEMORY;
-                    read.version
-                });
+                }
             }
             keys = &keys[part.len()..];
         }
@@ -398,6 +468,7 @@ impl Session {
         Ok(Listing { store, user, account, db: Some(self.client.db), deadline: None })
     }
 
+    /// Executes a command of the kind `Listing`.
     async fn list(
         &mut self,
         name: &str,
@@ -416,23 +487,23 @@ impl Session {
         }
     }
 
+    /// Deletes the keys of `listing`, with one transaction for each page.
     async fn flush(&mut self, listing: &Listing) -> Result<Reply, Reply> {
-        let unfinished = |cause| {
-            let Reply::Error(cause) = cause else { return cause };
-            Reply::Error(format!("UNKNOWN some keys may be left, because one step got: {cause}"))
-        };
         let mut pages = listing.pages(Glob::default())?;
         while let Some(keys) =
-            pages.next(PAGE_KEYS).await.map_err(listing_failure).map_err(unfinished)?
+            pages.next(PAGE_KEYS).await.map_err(listing_failure).map_err(unfinished_flush)?
         {
             let ops = keys.into_iter().map(|key| (key, Op::Delete)).collect();
             let body = MiniTransaction { compares: Vec::new(), ops };
-            let results = self.executor.run_direct(&body).await.map_err(unfinished)?;
-            results.ok_or_else(|| unfinished(err("the store has refused to delete a key")))?;
+            let results = self.executor.run_direct(&body).await.map_err(unfinished_flush)?;
+            if results.is_none() {
+                return Err(unfinished_flush(err("the store has refused to delete a key")));
+            }
         }
         Ok(Reply::OK)
     }
 
+    /// Updates what `CLIENT LIST` shows of this connection.
     fn publish(&self) {
         lock(&self.context.clients).insert(self.client.id, self.client.clone());
     }
@@ -446,15 +517,26 @@ impl Drop for Session {
 
 /// Returns the command that `request` calls, if `user` may.
 fn admit(request: &Request, user: &Permissions) -> Result<&'static Spec, Reply> {
-    match request.is_too_large {
-        true if request.size() > MAX_REQUEST_BYTES => Err(err(format_args!(
+    if !request.is_too_large {
+        return table::lookup(&request.args, user);
+    }
+
+    if request.size() > MAX_REQUEST_BYTES {
+        return Err(err(format_args!(
             "a command may have {} MiB, and a value {} MiB",
             MAX_REQUEST_BYTES >> 20,
             datastore::MAX_VALUE >> 20
-        ))),
-        true => Err(value_too_large()),
-        false => table::lookup(&request.args, user),
+        )));
     }
+    Err(value_too_large())
+}
+
+/// Checks that `user` may run the queued commands, and touch the watched keys.
+fn authorize_transaction(multi: &Multi, watch: &Watch, user: &Permissions) -> Result<(), Reply> {
+    for (spec, args) in &multi.queued {
+        spec.authorize(args, user)?;
+    }
+    table::authorize_keys(watch.keys.keys().map(Database::client_key), user)
 }
 
 /// Returns the name and the reply of each request of a block, given what `EXEC` would reply.
@@ -463,8 +545,10 @@ fn block_replies(
     reply: Reply,
 ) -> impl Iterator<Item = (&'static str, Reply)> {
     let last = if specs.len() == 1 { only_reply(reply) } else { reply };
-    let queued = (1..specs.len()).map(|n| if n == 1 { Reply::OK } else { Reply::status("QUEUED") });
-    specs.iter().map(|spec| spec.name).zip(queued.chain([last]))
+    // Before `EXEC`, the reply to `MULTI` is `OK`, and the reply to each command is `QUEUED`.
+    let before_last = (0..specs.len() - 1)
+        .map(|index| if index == 0 { Reply::OK } else { Reply::status("QUEUED") });
+    specs.iter().map(|spec| spec.name).zip(before_last.chain([last]))
 }
 
 /// Returns the reply of a command, given that of a block with only this command.
@@ -479,6 +563,12 @@ fn exec_abort() -> Reply {
     Reply::Error("EXECABORT Transaction discarded because of previous errors.".into())
 }
 
+/// Returns the reply to a flush of which one step has failed. Earlier steps may have deleted keys.
+fn unfinished_flush(cause: Reply) -> Reply {
+    let Reply::Error(cause) = cause else { return cause };
+    Reply::Error(format!("UNKNOWN some keys may be left, because one step got: {cause}"))
+}
+
 fn listing_failure(error: listing::Error) -> Reply {
     match error {
         listing::Error::Refused(reply) => reply,
@@ -486,6 +576,7 @@ fn listing_failure(error: listing::Error) -> Reply {
     }
 }
 
+/// Returns how a request has ended, by the code with which its error begins.
 fn outcome(reply: &Reply) -> Outcome {
     let Reply::Error(error) = reply else { return Outcome::Ok };
     match error.split(' ').next() {

@@ -31,21 +31,31 @@ pub(super) struct Spec {
     pub(super) arity: i64,
     pub(super) kind: Kind,
     pub(super) role: Role,
-    /// The positions of the first and the last key, and the step between keys. -1 is the end.
-    pub(super) keys: (i64, i64, i64),
+    pub(super) keys: KeyPositions,
 }
 
-const NONE: (i64, i64, i64) = (0, 0, 0);
-const ONE: (i64, i64, i64) = (1, 1, 1);
-const TWO: (i64, i64, i64) = (1, 2, 1);
-const ALL: (i64, i64, i64) = (1, -1, 1);
-const PAIRS: (i64, i64, i64) = (1, -1, 2);
+/// Which arguments of a command are keys, in the form in which `COMMAND INFO` reports it. The
+/// command's name is at position 0.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct KeyPositions {
+    pub(super) first: i64,
+    /// -1 stands for the last argument.
+    pub(super) last: i64,
+    /// The distance from one key to the next.
+    pub(super) step: i64,
+}
 
-const fn read(name: &'static str, arity: i64, keys: (i64, i64, i64)) -> Spec {
+const NONE: KeyPositions = KeyPositions { first: 0, last: 0, step: 0 };
+const ONE: KeyPositions = KeyPositions { first: 1, last: 1, step: 1 };
+const TWO: KeyPositions = KeyPositions { first: 1, last: 2, step: 1 };
+const ALL: KeyPositions = KeyPositions { first: 1, last: -1, step: 1 };
+const PAIRS: KeyPositions = KeyPositions { first: 1, last: -1, step: 2 };
+
+const fn read(name: &'static str, arity: i64, keys: KeyPositions) -> Spec {
     Spec { name, arity, kind: Kind::Data, role: Role::Read, keys }
 }
 
-const fn write(name: &'static str, arity: i64, keys: (i64, i64, i64)) -> Spec {
+const fn write(name: &'static str, arity: i64, keys: KeyPositions) -> Spec {
     Spec { role: Role::Write, ..read(name, arity, keys) }
 }
 
@@ -57,7 +67,7 @@ const fn admin(name: &'static str, arity: i64, kind: Kind) -> Spec {
     Spec { role: Role::Admin, ..other(name, arity, kind) }
 }
 
-/// All commands. They are searched in this order.
+/// All commands, each with its name and its [arity](Spec::arity). They are searched in this order.
 pub(super) static COMMANDS: &[Spec] = &[
     read("get", 2, ONE),
     write("set", -3, ONE),
@@ -160,28 +170,41 @@ const NOT_OFFERED: &[(&str, &str)] = &[
 
 /// Returns the command that `args` calls, after checking their number and that `user` may.
 pub(super) fn lookup(args: &[Bytes], user: &Permissions) -> Result<&'static Spec, Reply> {
-    let find =
-        |name: &[u8]| COMMANDS.iter().find(|it| name.eq_ignore_ascii_case(it.name.as_bytes()));
-    let spec = match find(&args[0]).filter(|spec| !spec.name.contains('|')) {
-        Some(spec) if spec.name != "command" || args.len() == 1 => spec,
-        _ => {
-            let name = option(&args[0]);
-            let parent = |spec: &Spec| spec.name.split_once('|').map(|(parent, _)| parent);
-            if !COMMANDS.iter().any(|spec| parent(spec) == Some(&name)) {
-                return Err(unknown_command(&name, args));
-            }
-            let sub = text(args.get(1).ok_or_else(|| wrong_arity(&name))?);
-            find(format!("{name}|{sub}").as_bytes()).ok_or_else(|| {
-                err(format_args!("unknown subcommand '{sub}'. Try {} HELP.", name.to_uppercase()))
-            })?
-        }
-    };
+    let spec = find_called(args)?;
+
     let count = args.len() as i64;
-    if count == spec.arity || (spec.arity < 0 && count >= -spec.arity) {
-        spec.authorize(args, user).map(|()| spec)
-    } else {
-        Err(wrong_arity(spec.name))
+    let has_arity = if spec.arity < 0 { count >= -spec.arity } else { count == spec.arity };
+    if !has_arity {
+        return Err(wrong_arity(spec.name));
     }
+
+    spec.authorize(args, user)?;
+    Ok(spec)
+}
+
+/// Returns the command that the first argument names, or the subcommand that the first two name.
+fn find_called(args: &[Bytes]) -> Result<&'static Spec, Reply> {
+    // `COMMAND` is the only command that can be called both alone and with a subcommand.
+    if let Some(spec) = find(&args[0])
+        && !spec.is_subcommand()
+        && (spec.name != "command" || args.len() == 1)
+    {
+        return Ok(spec);
+    }
+
+    let name = option(&args[0]);
+    if !COMMANDS.iter().any(|spec| spec.parent() == Some(&name)) {
+        return Err(unknown_command(&name, args));
+    }
+    let sub = text(args.get(1).ok_or_else(|| wrong_arity(&name))?);
+    find(format!("{name}|{sub}").as_bytes()).ok_or_else(|| {
+        err(format_args!("unknown subcommand '{sub}'. Try {} HELP.", name.to_uppercase()))
+    })
+}
+
+/// Returns the entry of the table with this name, in upper or lower case.
+pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
+    COMMANDS.iter().find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()))
 }
 
 pub(super) fn wrong_arity(name: &str) -> Reply {
@@ -195,31 +218,54 @@ fn unknown_command(name: &str, args: &[Bytes]) -> Reply {
     match NOT_OFFERED.iter().find(|(_, names)| names.split(' ').any(|other| other == name)) {
         Some((feature, _)) => err(format_args!("{start}: Synod does not offer {feature}")),
         None => {
-            let quoted = args[1..].iter().take(MAX_QUOTED).map(|arg| format!("'{}' ", text(arg)));
-            err(format_args!("{start}, with args beginning with: {}", String::from_iter(quoted)))
+            let quoted: String =
+                args[1..].iter().take(MAX_QUOTED).map(|arg| format!("'{}' ", text(arg))).collect();
+            err(format_args!("{start}, with args beginning with: {quoted}"))
         }
     }
 }
 
 impl Spec {
+    pub(super) fn is_subcommand(&self) -> bool {
+        self.name.contains('|')
+    }
+
+    /// Returns the command to which a subcommand belongs: `client` for `client|list`.
+    fn parent(&self) -> Option<&'static str> {
+        self.name.split_once('|').map(|(parent, _)| parent)
+    }
+
+    /// Returns whether the argument after the name is the command's only key.
+    pub(super) fn takes_one_key(&self) -> bool {
+        self.keys == ONE
+    }
+
     /// Returns those of `args` that are keys.
     pub(super) fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
-        let (first, last, step) = self.keys;
-        let end = if last < 0 { args.len() } else { last as usize + usize::from(first > 0) };
-        args[first as usize..end].iter().step_by(step.max(1) as usize)
+        let KeyPositions { first, last, step } = self.keys;
+        let positions = if self.keys == NONE {
+            0..0
+        } else if last < 0 {
+            first as usize..args.len()
+        } else {
+            first as usize..last as usize + 1
+        };
+        // `NONE` has the step 0, on which `step_by` would panic.
+        args[positions].iter().step_by(step.max(1) as usize)
     }
 
     /// Checks that a user may call the command with `args`.
     pub(super) fn authorize(&self, args: &[Bytes], user: &Permissions) -> Result<(), Reply> {
+        if user.role < self.role {
+            let action = format!("run '{}', which needs the role {}", self.name, self.role);
+            return Err(no_permission(&action));
+        }
         let runs_lua = self.kind == Kind::Script || self.name == "script|load";
-        let lack = if user.role < self.role {
-            format!("run '{}', which needs the role {}", self.name, self.role)
-        } else if runs_lua && !user.scripts {
-            "run scripts, which needs `scripts = true` in the users file".into()
-        } else {
-            return authorize_keys(self.keys_of(args), user);
-        };
-        Err(no_permission(&lack))
+        if runs_lua && !user.scripts {
+            let action = "run scripts, which needs `scripts = true` in the users file";
+            return Err(no_permission(action));
+        }
+        authorize_keys(self.keys_of(args), user)
     }
 }
 
@@ -232,6 +278,6 @@ pub(super) fn authorize_keys(
     Err(no_permission(&format!("access '{}', which is outside its prefixes", text(key.as_ref()))))
 }
 
-fn no_permission(lack: &str) -> Reply {
-    Reply::Error(format!("NOPERM this user has no permissions to {lack}"))
+fn no_permission(action: &str) -> Reply {
+    Reply::Error(format!("NOPERM this user has no permissions to {action}"))
 }

@@ -21,6 +21,15 @@ const KEY_MEMORY: usize = 384;
 /// The most listed keys that are read together with one that a command needs.
 const MAX_READ_AHEAD_KEYS: usize = 256;
 
+/// How a transaction reads keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    /// Without locks. Another transaction may write the keys before the commit.
+    Plain,
+    /// With locks, so that other writers wait for their turn.
+    Locking,
+}
+
 /// One attempt at a transaction.
 pub(super) struct Transaction {
     txn: Txn,
@@ -60,11 +69,12 @@ impl Transaction {
             && !self.keyspace.knows(key)
             && self.listed.contains(key)
         {
+            // The script seems to go through its listing, so the next listed keys are read too.
             // This at most doubles what the transaction reads.
-            let count = self.keyspace.size().0.min(MAX_READ_AHEAD_KEYS);
+            let count = self.keyspace.key_count().min(MAX_READ_AHEAD_KEYS);
             keys.extend(self.listed.range(key.clone()..).take(count).cloned());
         }
-        self.load(keys, false).await?;
+        self.load(keys, ReadMode::Plain).await?;
 
         let time_key = match command {
             Command::Time => Some(self.clock_key()),
@@ -77,24 +87,35 @@ impl Transaction {
         }
 
         let reply = self.keyspace.apply(command);
-        self.check_size().map(|()| reply)
+        self.check_size()?;
+        Ok(reply)
     }
 
     /// Returns the key whose group answers `TIME`. If possible, it is a key of the transaction: that
     /// group is needed anyway, and its time decides the deadlines that a script computes.
     fn clock_key(&mut self) -> Bytes {
-        let own_key = self.keyspace.first_key().cloned();
-        let choose = || own_key.unwrap_or_else(|| self.account.outages().served_key());
-        self.clock_key.get_or_insert_with(choose).clone()
+        if let Some(key) = &self.clock_key {
+            return key.clone();
+        }
+
+        let key = match self.keyspace.first_key() {
+            Some(own_key) => own_key.clone(),
+            None => self.account.outages().served_key(),
+        };
+        self.clock_key = Some(key.clone());
+        key
     }
 
     /// Takes the reply of `KEYS` or `SCAN`, and removes the keys that the transaction has deleted.
     #[cfg(feature = "scripts")]
     pub(super) fn on_listing(&mut self, reply: &mut Reply, db: super::database::Database) {
         let Reply::Array(items) = reply else { return };
+        // The reply of `SCAN` has the keys in an array of their own.
         if let [_cursor, keys @ Reply::Array(_)] = &mut items[..] {
-            return self.on_listing(keys, db);
+            self.on_listing(keys, db);
+            return;
         }
+
         self.listed.clear();
         items.retain(|item| {
             let Reply::Bulk(key) = item else { unreachable!("a key is a string") };
@@ -105,23 +126,23 @@ impl Transaction {
     }
 
     /// Reads those of `keys` that the transaction does not know yet.
-    pub(super) async fn load(&mut self, keys: Vec<Bytes>, should_lock: bool) -> Result<(), Error> {
+    pub(super) async fn load(&mut self, keys: Vec<Bytes>, mode: ReadMode) -> Result<(), Error> {
         let missing: BTreeSet<_> =
             keys.into_iter().filter(|key| !self.keyspace.knows(key)).collect();
         if missing.is_empty() {
             return Ok(());
         }
+
         // A script may read keys that it has not declared, and holds a thread while it waits for them.
-        if should_lock {
-            self.account.outages().check_writes(&missing)?;
-        } else {
-            self.account.outages().check_reads(&missing)?;
+        match mode {
+            ReadMode::Plain => self.account.outages().check_reads(&missing)?,
+            ReadMode::Locking => self.account.outages().check_writes(&missing)?,
         }
+
         let to_read = missing.iter().cloned().collect();
-        let reads = if should_lock {
-            self.txn.get_many_stored_for_update(to_read).await?
-        } else {
-            self.txn.get_many_stored(to_read).await?
+        let reads = match mode {
+            ReadMode::Plain => self.txn.get_many_stored(to_read).await?,
+            ReadMode::Locking => self.txn.get_many_stored_for_update(to_read).await?,
         };
         for (key, read) in missing.into_iter().zip(reads) {
             self.read_bytes += read.value.as_ref().map_or(0, Bytes::len);
@@ -151,18 +172,20 @@ impl Transaction {
 
     /// Charges the connection for the transaction's memory, and fails beyond a limit.
     pub(super) fn check_size(&mut self) -> Result<(), Error> {
-        let (keys, bytes) = self.keyspace.size();
-        if keys > MAX_OPERATIONS || bytes.max(self.reply_bytes) > MAX_REPLY_BYTES {
+        let key_count = self.keyspace.key_count();
+        if key_count > MAX_OPERATIONS
+            || self.keyspace.bytes() > MAX_REPLY_BYTES
+            || self.reply_bytes > MAX_REPLY_BYTES
+        {
             return Err(Error::TooLarge);
         }
-        self.charge.set(keys * KEY_MEMORY + self.size().1);
+        self.charge.set(key_count * KEY_MEMORY + self.bytes());
         Ok(())
     }
 
-    /// Returns the number of keys, and the bytes of all keys, values and replies.
-    pub(super) fn size(&self) -> (usize, usize) {
-        let (keys, bytes) = self.keyspace.size();
-        (keys, bytes + self.read_bytes + self.reply_bytes)
+    /// Returns the size of all keys, values and replies, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.keyspace.bytes() + self.read_bytes + self.reply_bytes
     }
 
     /// Hands the writes to the store's transaction, which commits them. Returns whether there are any.
@@ -173,6 +196,7 @@ impl Transaction {
                 Some(value) if *change == Change::Value => self.txn.put(key.clone(), value.clone()),
                 Some(_) => {}
             }
+            // A put removes the key's deadline, so even an unchanged deadline is set again.
             if *change == Change::Deadline || *expiry != Expiry::Never {
                 self.txn.expire(key.clone(), *expiry);
             }
