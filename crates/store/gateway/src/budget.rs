@@ -37,10 +37,13 @@ use table::Table;
 
 /// The memory of a process from which on its gateway has the largest [`Limits`], in bytes.
 const LARGE_PROCESS_BYTES: u64 = 4 << 30;
-/// The largest limits.
+/// The largest value of [`Limits::connections`].
 const MAX_CONNECTIONS: u64 = 4096;
+/// The largest value of [`Limits::memory_bytes`].
 const MAX_MEMORY_BYTES: u64 = 256 << 20;
+/// The largest value of [`Limits::store_permits`].
 const MAX_STORE_PERMITS: u64 = 1024;
+/// The largest value of [`Limits::scripts`].
 const MAX_SCRIPTS: u64 = 8;
 /// The fewest scripts that may run at a time. Then one slow script does not hold up its user's others.
 const MIN_SCRIPTS: usize = 3;
@@ -48,9 +51,9 @@ const MIN_SCRIPTS: usize = 3;
 const PERMIT_BYTES: usize = 4 << 10;
 /// The bytes that are counted for each key of such a request, besides its content.
 pub(crate) const KEY_OVERHEAD: usize = 64;
-/// The permits for each key that is read, whose value may have 1 MiB. No more keys count than fit
-/// into the largest reply.
+/// The permits for each key that is read, whose value may have 1 MiB.
 const READ_PERMITS: usize = 4;
+/// The most keys of one read that need permits. No more values of 1 MiB fit into the largest reply.
 const MAX_COUNTED_READS: usize = 8;
 /// The bytes of requests and replies that a connection handles before it waits for its next turn.
 pub(crate) const TURN_BYTES: usize = 8 << 10;
@@ -123,16 +126,20 @@ pub(crate) struct Budget {
     table: Mutex<Table>,
     store: FairSemaphore,
     scripts: FairSemaphore,
+    /// The line in which busy connections wait for their next turn. See [`Account::pace`].
     turn: tokio::sync::Mutex<()>,
     pub(crate) outages: Outages,
 }
 
 impl Budget {
     pub(crate) fn new(limits: Limits, metrics: Arc<Metrics>) -> Self {
-        let table = Mutex::new(Table::new(limits, metrics));
-        let store = FairSemaphore::new(limits.store_permits, "requests");
-        let scripts = FairSemaphore::new(limits.scripts, "scripts");
-        Self { table, store, scripts, turn: <_>::default(), outages: <_>::default() }
+        Self {
+            table: Mutex::new(Table::new(limits, metrics)),
+            store: FairSemaphore::new(limits.store_permits, "requests"),
+            scripts: FairSemaphore::new(limits.scripts, "scripts"),
+            turn: tokio::sync::Mutex::new(()),
+            outages: Outages::default(),
+        }
     }
 
     /// Applies each change of the limits. Connections beyond a lowered number stay open.
@@ -153,7 +160,12 @@ impl Budget {
             yield_now().await;
         }
         let (id, eviction) = lock(&self.table).insert(port, peer);
-        Arc::new(Account { budget: Arc::clone(self), id, eviction, turn_bytes: 0.into() })
+        Arc::new(Account {
+            budget: Arc::clone(self),
+            id,
+            eviction,
+            turn_bytes: AtomicUsize::new(0),
+        })
     }
 
     /// Returns the bytes that count against [`Limits::memory_bytes`].
@@ -167,6 +179,7 @@ pub(crate) struct Account {
     budget: Arc<Budget>,
     pub(crate) id: u64,
     eviction: CancellationToken,
+    /// The bytes that the connection has handled in its present turn.
     turn_bytes: AtomicUsize,
 }
 
@@ -230,8 +243,9 @@ impl Account {
 
     /// Waits until the store may get a request of `bytes` that `reads` so many values.
     pub(crate) async fn store_permit(&self, reads: usize, bytes: usize) -> Result<Permit, Busy> {
-        let count = (1 + bytes / PERMIT_BYTES).max(READ_PERMITS * reads.min(MAX_COUNTED_READS));
-        self.budget.store.acquire(self.user(), count).await
+        let for_request = 1 + bytes / PERMIT_BYTES;
+        let for_values = READ_PERMITS * reads.min(MAX_COUNTED_READS);
+        self.budget.store.acquire(self.user(), for_request.max(for_values)).await
     }
 
     /// Returns the groups that are down. A request that needs one must not wait with a permit.
@@ -254,6 +268,7 @@ impl Account {
             yield_now().await;
             self.begin_turn();
         }
+
         // An evicted connection frees its memory when its task runs next.
         while lock(&self.budget.table).is_overdrawn() {
             yield_now().await;

@@ -82,6 +82,7 @@ impl Server {
                 .route("/v1/txn/{handle}", get(txn::outcome).post(txn::outcome))
                 .route("/v1/watch", get(watch::start).with_state(watch_slots));
         }
+
         let wrong_method = "this path does not take this method: see the header Allow";
         let no_path = match shared.store {
             Some(_) => "there is no such path: keys are under /v1/kv/; see /v1/openapi.json",
@@ -108,9 +109,11 @@ impl Server {
         account.until_evicted(Box::pin(serve)).await;
     }
 
+    /// Answers one request. The reply closes the connection after too many requests without a
+    /// login, or with a wrong one.
     async fn respond(
         &self,
-        mut request: Request,
+        request: Request,
         endpoints: Endpoints,
         account: &Arc<Account>,
         counts: &Counts,
@@ -118,42 +121,75 @@ impl Server {
         let start = Instant::now();
         let command = command(&request);
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
-        let admit = || Caller::admit(&self.shared, request.headers(), endpoints, account);
-        let caller = (!PROBES.contains(&request.uri().path())).then(admit).transpose();
-        let mut is_last = !matches!(caller, Ok(Some(_)))
-            && counts.anonymous_requests.fetch_add(1, Relaxed) + 1 >= MAX_ANONYMOUS_REQUESTS;
+
+        // A probe answers everybody, so it has no caller.
+        let caller = if PROBES.contains(&request.uri().path()) {
+            Ok(None)
+        } else {
+            Caller::admit(&self.shared, request.headers(), endpoints, account).map(Some)
+        };
+        let mut is_last = false;
+        if !matches!(caller, Ok(Some(_))) {
+            let anonymous_requests = counts.anonymous_requests.fetch_add(1, Relaxed) + 1;
+            is_last = anonymous_requests >= MAX_ANONYMOUS_REQUESTS;
+        }
+
         let mut response = match caller {
             Ok(None) => account.probe(self.routes.call(request)).await.into_response(),
             Ok(Some(caller)) => {
-                request.extensions_mut().insert(caller);
-                // A request for keys waits for a permit of the store instead.
+                // A request for keys waits for a permit of the store. Any other waits for a turn.
                 account.begin_turn();
                 account.pace(if command.is_some() { 0 } else { TURN_BYTES }).await;
-                let Ok(response) = self.routes.call(request).await;
-                charged(response, account).await
+                self.route(request, caller, account).await
             }
             Err(error) => error.into_response(),
         };
+
         let status = response.status();
-        let headers = response.headers_mut();
-        for (name, value) in COMMON_HEADERS {
-            headers.entry(name).or_insert(HeaderValue::from_static(value));
-        }
-        if status == StatusCode::UNAUTHORIZED {
-            let challenge = HeaderValue::from_static("Basic realm=\"synod\"");
-            headers.insert(header::WWW_AUTHENTICATE, challenge);
-            if has_login {
-                self.shared.metrics.refusal(Protocol::Http, Refusal::Login, endpoints.peer);
-                is_last |= counts.failed_logins.fetch_add(1, Relaxed) + 1 >= MAX_FAILED_LOGINS;
+        if status == StatusCode::UNAUTHORIZED && has_login {
+            self.shared.metrics.refusal(Protocol::Http, Refusal::Login, endpoints.peer);
+            let failed_logins = counts.failed_logins.fetch_add(1, Relaxed) + 1;
+            if failed_logins >= MAX_FAILED_LOGINS {
+                is_last = true;
             }
         }
+
+        add_headers(&mut response);
         if is_last {
-            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        if let (Some(command), Some(_)) = (command, &self.shared.store) {
+        if let Some(command) = command
+            && self.shared.store.is_some()
+        {
             self.shared.metrics.request(Protocol::Http, command, outcome(status), start.elapsed());
         }
         response
+    }
+
+    /// Passes an admitted request to its route, which finds the `caller` in the request's
+    /// extensions.
+    async fn route(
+        &self,
+        mut request: Request,
+        caller: Caller,
+        account: &Arc<Account>,
+    ) -> Response {
+        request.extensions_mut().insert(caller);
+        let Ok(response) = self.routes.call(request).await;
+        charged(response, account).await
+    }
+}
+
+/// Adds the headers of every reply, and the one that asks for a login if the client needs one.
+fn add_headers(response: &mut Response) {
+    let status = response.status();
+    let headers = response.headers_mut();
+    for (name, value) in COMMON_HEADERS {
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    if status == StatusCode::UNAUTHORIZED {
+        let challenge = HeaderValue::from_static("Basic realm=\"synod\"");
+        headers.insert(header::WWW_AUTHENTICATE, challenge);
     }
 }
 
@@ -170,14 +206,15 @@ async fn charged(response: Response, account: &Arc<Account>) -> Response {
 /// Returns the name under which a request is counted, if it is for keys.
 fn command(request: &Request) -> Option<&'static str> {
     let path = request.uri().path().strip_prefix("/v1/")?;
-    Some(match (path.split_once('/').unwrap_or((path, "")), request.method()) {
-        (("kv", ""), &Method::GET) => "list",
-        (("kv", _), &Method::GET | &Method::HEAD) => "get",
-        (("kv", _), &Method::PUT) => "put",
-        (("kv", _), &Method::DELETE) => "delete",
-        (("txn", ""), _) => "txn",
-        (("txn", _), _) => "outcome",
-        (("watch", ""), _) => "watch",
+    let (route, argument) = path.split_once('/').unwrap_or((path, ""));
+    Some(match (route, argument, request.method()) {
+        ("kv", "", &Method::GET) => "list",
+        ("kv", _, &Method::GET | &Method::HEAD) => "get",
+        ("kv", _, &Method::PUT) => "put",
+        ("kv", _, &Method::DELETE) => "delete",
+        ("txn", "", _) => "txn",
+        ("txn", _, _) => "outcome",
+        ("watch", "", _) => "watch",
         _ => return None,
     })
 }

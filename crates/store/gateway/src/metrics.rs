@@ -82,7 +82,8 @@ struct Requests {
 pub(crate) struct Metrics {
     /// For each protocol, a value of which each open connection holds a clone.
     connections: [Arc<()>; PROTOCOLS.len()],
-    /// Bounded, because the commands are constants of the program.
+    /// The requests by protocol and command. The map is bounded, because the commands are constants
+    /// of the program.
     requests: Mutex<BTreeMap<(Protocol, &'static str), Requests>>,
     refusals: Mutex<[[Refusals; REFUSALS.len()]; PROTOCOLS.len()]>,
 }
@@ -109,10 +110,11 @@ impl Metrics {
 
     /// Counts a refusal, and logs it at a bounded rate.
     pub(crate) fn refusal(&self, protocol: Protocol, cause: Refusal, peer: SocketAddr) {
-        let Refusals { count, logged_at } =
-            &mut lock(&self.refusals)[protocol as usize][cause as usize];
+        let mut refusals = lock(&self.refusals);
+        let Refusals { count, logged_at } = &mut refusals[protocol as usize][cause as usize];
         *count += 1;
-        if logged_at.is_none_or(|it| it.elapsed() >= REFUSAL_LOG_INTERVAL) {
+
+        if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= REFUSAL_LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             let protocol = PROTOCOLS[protocol as usize];
             let cause = cause.explain();
@@ -120,6 +122,7 @@ impl Metrics {
         }
     }
 
+    /// Adds the present counts to the samples of a scrape.
     pub(crate) fn add_to(&self, samples: &mut Samples) {
         for (protocol, refusals) in PROTOCOLS.into_iter().zip(&*lock(&self.refusals)) {
             for (cause, Refusals { count, .. }) in REFUSALS.into_iter().zip(refusals) {
@@ -128,11 +131,13 @@ impl Metrics {
                 samples.counter("synod_refused_clients_total", help, &labels, *count as f64);
             }
         }
+
         for (protocol, clones) in PROTOCOLS.into_iter().zip(&self.connections) {
             let help = "Open connections to the gateway.";
             let open = Arc::strong_count(clones) - 1;
             samples.gauge("synod_connections", help, &[("protocol", protocol)], open as f64);
         }
+
         for (&(protocol, command), requests) in lock(&self.requests).iter() {
             let labels = [("protocol", PROTOCOLS[protocol as usize]), ("command", command)];
             let help = "Durations of the gateway's requests.";

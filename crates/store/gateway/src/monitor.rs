@@ -105,15 +105,18 @@ async fn ready(State(routes): State<Arc<Routes>>) -> Response {
     if routes.shared.stopping.is_cancelled() {
         return verdict(&["it is stopping".to_owned()]);
     }
+
     let monitor = Arc::clone(&routes.monitor);
     let shared = Arc::clone(&routes.shared);
     let obstacles = async move {
         let of_node = monitor.readiness().await;
         // A client cannot work if its node does not, so the node's reasons say more.
-        if of_node.is_empty() {
-            Vec::from_iter(own_client_obstacle(&shared).await)
-        } else {
-            of_node
+        if !of_node.is_empty() {
+            return of_node;
+        }
+        match own_client_obstacle(&shared).await {
+            Some(obstacle) => vec![obstacle],
+            None => Vec::new(),
         }
     };
     verdict(&routes.readiness.get(obstacles).await)
@@ -121,12 +124,14 @@ async fn ready(State(routes): State<Arc<Routes>>) -> Response {
 
 /// Returns why the client that serves this gateway's requests reaches no group.
 async fn own_client_obstacle(shared: &Shared) -> Option<String> {
-    match timeout(CALL_TIMEOUT, shared.store.as_ref()?.client()).await {
+    let store = shared.store.as_ref()?;
+    match timeout(CALL_TIMEOUT, store.client()).await {
         Ok(Ok(client)) => client_obstacle(client).await,
         _ => Some("its client cannot reach a node of the cluster".to_owned()),
     }
 }
 
+/// Returns the answer of a probe: `ok`, or the status 503 with the `reasons` for it.
 fn verdict(reasons: &[String]) -> Response {
     match reasons {
         [] => "ok\n".into_response(),
@@ -137,10 +142,13 @@ fn verdict(reasons: &[String]) -> Response {
 async fn metrics(State(routes): State<Arc<Routes>>) -> Response {
     let monitor = Arc::clone(&routes.monitor);
     let mut samples = routes.metrics.get(async move { monitor.metrics().await }).await;
+
+    // The gateway's own figures are cheap to read, so they are not cached.
     routes.shared.metrics.add_to(&mut samples);
     let help = "Use of the connections' memory budget.";
     let bytes = routes.shared.budget.memory_bytes();
     samples.gauge("synod_connection_memory_bytes", help, &[], bytes as f64);
+
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], samples.into_text()).into_response()
 }
 

@@ -130,11 +130,15 @@ impl Outage {
     /// Asks all groups. Returns `None` if all answer, and also if none does: a refusal would then help no
     /// other request, and a request that waits may still succeed.
     async fn find(client: &Client) -> Option<Self> {
-        let map = client.shardkv().map().filter(|map| map.groups.len() + map.removed.len() > 1)?;
+        let map = client.shardkv().map()?;
+        if map.groups.len() + map.removed.len() <= 1 {
+            return None;
+        }
+
         let all: BTreeSet<_> = map.groups.keys().copied().collect();
         let replies = ask(client, &all, Query::Shardkv(shardkv::Query::TopLayer)).await;
         let (working, mut down): (BTreeSet<_>, _) =
-            all.iter().partition(|it| replies.contains_key(it));
+            all.iter().partition(|gid| replies.contains_key(gid));
         down.extend(silent_leavers(client, &map, &working).await);
         if working.is_empty() || down.is_empty() {
             return None;
@@ -144,13 +148,18 @@ impl Outage {
         let map = client.shardkv().map()?;
         let shards = unserved_shards(client, &map, &down).await;
         let locks = lasting_locks(client, &working, &shards).await;
-        (!shards.is_empty()).then_some(Self { map, shards, locks })
+        if shards.is_empty() {
+            return None;
+        }
+        Some(Self { map, shards, locks })
     }
 
+    /// Returns the group that is down, if a read of `key` would wait for one.
     fn awaited_by_read(&self, key: &[u8]) -> Option<&Gid> {
         self.shards.get(&self.map.shard_of(key)).or_else(|| self.locks.exclusive.get(key))
     }
 
+    /// Returns the group that is down, if a write of `key` would wait for one.
     fn awaited_by_write(&self, key: &[u8]) -> Option<&Gid> {
         self.awaited_by_read(key).or_else(|| self.locks.shared.get(key))
     }
@@ -188,9 +197,15 @@ async fn unserved_shards(
     down: &BTreeSet<Gid>,
 ) -> BTreeMap<ShardId, Gid> {
     let holders = |shard| once(map.owner(shard)).chain(map.sources(shard));
-    let with_group = |(shard, _)| Some((shard, holders(shard).find(|gid| down.contains(gid))?));
-    let mut shards: BTreeMap<_, _> = map.shards().filter_map(with_group).collect();
-    let others = &shards.keys().flat_map(|shard| holders(*shard)).collect::<BTreeSet<_>>() - down;
+    let mut shards = BTreeMap::new();
+    for (shard, _) in map.shards() {
+        if let Some(gid) = holders(shard).find(|gid| down.contains(gid)) {
+            shards.insert(shard, gid);
+        }
+    }
+
+    let all_holders = shards.keys().flat_map(|shard| holders(*shard));
+    let others = all_holders.filter(|gid| !down.contains(gid)).collect();
     for shard in served_shards(client, &others).await {
         shards.remove(&shard);
     }
@@ -231,12 +246,16 @@ async fn lasting_locks(
 /// Sends `query` to the leaders of `groups`, and returns the results that arrive in time.
 async fn ask(client: &Client, groups: &BTreeSet<Gid>, query: Query) -> BTreeMap<Gid, QueryResult> {
     let requests = groups.iter().map(|gid| ShardRequest::GroupQuery(*gid, query.clone()));
-    let replies = join_all(requests.map(|it| client.request(it)).collect::<Vec<_>>()).await;
-    let results = groups.iter().zip(replies).filter_map(|(gid, reply)| match reply {
-        Ok(ShardReply::QueryResult(result)) => Some((*gid, result)),
-        _ => None,
-    });
-    results.collect()
+    let calls: Vec<_> = requests.map(|request| client.request(request)).collect();
+    let replies = join_all(calls).await;
+
+    let mut results = BTreeMap::new();
+    for (gid, reply) in groups.iter().zip(replies) {
+        if let Ok(ShardReply::QueryResult(result)) = reply {
+            results.insert(*gid, result);
+        }
+    }
+    results
 }
 
 /// Fails if a request has to wait for a group.

@@ -89,18 +89,16 @@ impl Gateway {
             .enable_all()
             .thread_stack_size(SCRIPT_STACK_BYTES)
             .build()?;
+
+        // The listeners and the servers' tasks must belong to the new runtime, not to the caller's.
         let handle = runtime.handle().clone();
         let _context = handle.enter();
-        let register = |listener: TcpListener| {
-            SockRef::from(&listener).listen(BACKLOG)?;
-            listener.set_nonblocking(true)?;
-            tokio::net::TcpListener::from_std(listener)
-        };
         let redis = redis.map(register).transpose()?;
         let http = http.map(register).transpose()?;
         let (servers, shutdown) = Servers::start(store, users, limits, monitor);
         let stopping = servers.shared.stopping.clone();
-        let acceptor = Acceptor { servers, certificates, tasks: <_>::default() };
+
+        let acceptor = Acceptor { servers, certificates, tasks: TaskTracker::new() };
         let (sender, stopped) = oneshot::channel();
         thread::Builder::new().name("gateway".into()).spawn(move || {
             runtime.block_on(acceptor.run(redis, http));
@@ -122,6 +120,13 @@ impl Gateway {
         drop(self.shutdown);
         let _ = self.stopped.await;
     }
+}
+
+/// Hands a listener to the current runtime, with a longer queue of waiting connections.
+fn register(listener: TcpListener) -> io::Result<tokio::net::TcpListener> {
+    SockRef::from(&listener).listen(BACKLOG)?;
+    listener.set_nonblocking(true)?;
+    tokio::net::TcpListener::from_std(listener)
 }
 
 /// A gateway without sockets and without a thread, as a simulation in virtual time needs it. It runs on the
@@ -191,9 +196,12 @@ impl Servers {
             shutdown: shutdown.clone(),
             stopping,
         });
+
         let redis = redis::Server::new(Arc::clone(&shared));
         let http = http::Server::new(Arc::clone(&shared), monitor);
         let servers = Arc::new(Self { shared: Arc::clone(&shared), redis, http });
+
+        // One task keeps the users, the limits, the store's client and the outages up to date.
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
             let follow_store = async {
                 let Some(store) = &shared.store else { return };
@@ -219,6 +227,7 @@ impl Servers {
     }
 }
 
+/// Accepts the connections of both ports, and keeps track of their tasks.
 struct Acceptor {
     servers: Arc<Servers>,
     certificates: Option<Arc<Certificates>>,
@@ -226,6 +235,7 @@ struct Acceptor {
 }
 
 impl Acceptor {
+    /// Accepts connections until the shutdown, and then waits a limited time for them to end.
     async fn run(
         self,
         redis: Option<tokio::net::TcpListener>,
@@ -254,13 +264,16 @@ impl Acceptor {
                 sleep(MIN_ACCEPT_BACKOFF).await;
                 continue;
             };
+
             let servers = Arc::clone(&self.servers);
             let account = servers.shared.budget.open(protocol, peer).await;
-            let open = open(stream, protocol, self.certificates.clone());
-            let open = Box::pin(timeout(HANDSHAKE_TIMEOUT, open));
+            let handshake = open(stream, protocol, self.certificates.clone());
+            let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake));
             let counted = servers.shared.metrics.connection(protocol);
+
             self.tasks.spawn(async move {
-                if let Some(Ok(Ok((stream, endpoints)))) = account.until_evicted(open).await {
+                // The handshake can end by an eviction, by its timeout, or with an error.
+                if let Some(Ok(Ok((stream, endpoints)))) = account.until_evicted(handshake).await {
                     servers.serve(protocol, stream, endpoints, Arc::clone(&account)).await;
                 }
                 account.close();
@@ -270,12 +283,14 @@ impl Acceptor {
     }
 }
 
+/// Configures an accepted socket, and completes the TLS handshake if the gateway has certificates.
 async fn open(
     mut stream: TcpStream,
     protocol: Protocol,
     certificates: Option<Arc<Certificates>>,
 ) -> io::Result<(Connection, Endpoints)> {
     let endpoints = Endpoints { peer: stream.peer_addr()?, local: stream.local_addr()? };
+
     let mut first_byte = [0];
     if certificates.is_some()
         && stream.peek(&mut first_byte).await? > 0
@@ -291,6 +306,7 @@ async fn open(
         stream.write_all(refusal.as_bytes()).await?;
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     let stream = net::configure_accepted(stream)?;
     match certificates {
         Some(certificates) => Ok((certificates.accept_anonymous(stream).await?, endpoints)),

@@ -68,7 +68,8 @@ pub struct Permissions {
 impl Permissions {
     /// Returns whether the user may touch `key`, and so every key that begins with it.
     pub(crate) fn covers(&self, key: &[u8]) -> bool {
-        self.prefixes.is_empty() || self.prefixes.iter().any(|it| key.starts_with(it.as_bytes()))
+        self.prefixes.is_empty()
+            || self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
     }
 }
 
@@ -139,17 +140,22 @@ pub fn add(path: &Path, name: &str, permissions: Permissions) -> Result<Added, E
     if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err(Error::BadName);
     }
+
     let io_error = |error| Error::Io(path.into(), error);
     let old = match fs::read_to_string(path) {
+        Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        text => text.map_err(io_error)?,
+        Err(error) => return Err(io_error(error)),
     };
     if parse(path, &old)?.users.contains_key(name) {
         return Err(Error::Exists(name.into()));
     }
+
     let random = ring::rand::generate::<[u8; PASSWORD_BYTES]>(&SystemRandom::new());
     let random = random.map_err(|_| io_error(io::Error::other("the system has no randomness")))?;
     let password = hex::encode(random.expose());
+
+    // The section is appended to the old text, so that the file keeps its comments.
     let Permissions { role, prefixes, scripts } = permissions;
     let entry = Entry { password_sha256: sha256(password.as_bytes()), role, prefixes, scripts };
     let section = toml::to_string(&File { users: [(name.into(), entry)].into() });
@@ -220,22 +226,25 @@ impl Users {
         if self.is_open() {
             return self.anonymous.clone();
         }
+
         let login = login?;
         let file = self.file.read().unwrap_or_else(PoisonError::into_inner);
         let Entry { password_sha256, role, prefixes, scripts } = file.users.get(&login.name)?;
-        bool::from(password_sha256.ct_eq(&login.password_sha256)).then(|| {
-            Arc::new(Permissions { role: *role, prefixes: prefixes.clone(), scripts: *scripts })
-        })
+        // The comparison takes constant time, so its duration reveals nothing about the digest.
+        if !bool::from(password_sha256.ct_eq(&login.password_sha256)) {
+            return None;
+        }
+        Some(Arc::new(Permissions { role: *role, prefixes: prefixes.clone(), scripts: *scripts }))
     }
 
     /// Returns the name of a client's user, or `None` if it is not admitted. Where no login is needed,
     /// all clients have the empty name.
     pub(crate) fn name<'a>(&self, login: Option<&'a Login>) -> Option<&'a str> {
         if self.is_open() {
-            Some("")
-        } else {
-            self.permissions(login).and(login).map(|it| &*it.name)
+            return Some("");
         }
+        self.permissions(login)?;
+        Some(&login?.name)
     }
 
     /// Keeps the users equal to the file. Returns at once if there is none.
@@ -244,12 +253,20 @@ impl Users {
         let mut last_problem = None;
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            let replace = |file| *self.file.write().unwrap_or_else(PoisonError::into_inner) = file;
-            let problem = read(path).map(replace).err().map(|error| error.to_string());
-            if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
-                tracing::warn!("{problem}; the earlier users stay in effect");
+            match read(path) {
+                Ok(file) => {
+                    *self.file.write().unwrap_or_else(PoisonError::into_inner) = file;
+                    last_problem = None;
+                }
+                // A problem that lasts is logged only once.
+                Err(error) => {
+                    let problem = error.to_string();
+                    if last_problem.as_ref() != Some(&problem) {
+                        tracing::warn!("{problem}; the earlier users stay in effect");
+                    }
+                    last_problem = Some(problem);
+                }
             }
-            last_problem = problem;
         }
     }
 }

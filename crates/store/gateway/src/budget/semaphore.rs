@@ -24,6 +24,8 @@ const USER_PERCENT: usize = 75;
 /// The fixed size of the underlying semaphore. A permit takes an equal share of these units, so their
 /// number can change while some are held.
 const UNITS: usize = 100 << 20;
+/// The size of each user's semaphore, in units.
+const USER_UNITS: usize = UNITS / 100 * USER_PERCENT;
 
 /// The error of a request that has not got its turn.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -41,16 +43,20 @@ pub(crate) struct FairSemaphore {
 
 /// Permits of a [`FairSemaphore`]. Dropping this returns them.
 pub(crate) struct Permit {
-    _units: [OwnedSemaphorePermit; 2],
+    _of_user: OwnedSemaphorePermit,
+    _shared: OwnedSemaphorePermit,
     count: usize,
 }
 
 impl FairSemaphore {
     /// Creates a semaphore. Its error names the `holders` of its permits.
     pub(crate) fn new(permits: usize, holders: &'static str) -> Self {
-        let shared = Semaphore::new(UNITS).into();
-        let permits = permits.into();
-        Self { shared, by_user: <_>::default(), permits, error: Busy(holders) }
+        Self {
+            shared: Arc::new(Semaphore::new(UNITS)),
+            by_user: Mutex::default(),
+            permits: AtomicUsize::new(permits),
+            error: Busy(holders),
+        }
     }
 
     /// Sets the number of permits, for the requests that arrive from now on.
@@ -60,20 +66,27 @@ impl FairSemaphore {
 
     /// Takes `count` permits, or all that one user may. Waits up to [`MAX_WAIT`] for them.
     pub(crate) async fn acquire(&self, user: UserName, count: usize) -> Result<Permit, Busy> {
-        let user_units = UNITS / 100 * USER_PERCENT;
-        let own = {
-            let mut all = lock(&self.by_user);
-            all.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
-            Arc::clone(all.entry(user).or_insert_with(|| Semaphore::new(user_units).into()))
-        };
-        let units =
-            count.saturating_mul(UNITS / self.permits.load(Relaxed).max(1)).min(user_units) as u32;
+        let of_user = self.semaphore_of(user);
+        let units_per_permit = UNITS / self.permits.load(Relaxed).max(1);
+        let units = count.saturating_mul(units_per_permit).min(USER_UNITS) as u32;
+
         let acquire = async {
-            let own = own.acquire_many_owned(units).await;
+            let of_user = of_user.acquire_many_owned(units).await;
             let shared = Arc::clone(&self.shared).acquire_many_owned(units).await;
-            Permit { _units: [own, shared].map(|units| units.expect("it is never closed")), count }
+            Permit {
+                _of_user: of_user.expect("the semaphore is never closed"),
+                _shared: shared.expect("the semaphore is never closed"),
+                count,
+            }
         };
         timeout(MAX_WAIT, acquire).await.map_err(|_| self.error)
+    }
+
+    /// Returns the semaphore of `user`, and forgets those that no request holds or waits for.
+    fn semaphore_of(&self, user: UserName) -> Arc<Semaphore> {
+        let mut by_user = lock(&self.by_user);
+        by_user.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
+        Arc::clone(by_user.entry(user).or_insert_with(|| Arc::new(Semaphore::new(USER_UNITS))))
     }
 }
 
@@ -87,7 +100,12 @@ impl Permit {
         if self.count == 1 {
             return write.await;
         }
-        let result = tokio::spawn(async move { (write.await, self).0 }).await;
-        result.expect("the runtime outlives its connections")
+
+        let task = tokio::spawn(async move {
+            let result = write.await;
+            drop(self);
+            result
+        });
+        task.await.expect("the runtime outlives its connections")
     }
 }

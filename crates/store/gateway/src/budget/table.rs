@@ -28,15 +28,22 @@ pub(super) struct Table {
     limits: Limits,
     metrics: Arc<Metrics>,
     last_id: u64,
-    /// The connections that are not evicted, and their memory in bytes.
+    /// The connections that are not evicted, by their ids. A newer connection has a higher id.
     open: BTreeMap<u64, Connection>,
+    /// The memory of those connections that counts against the budget, in bytes.
     open_bytes: usize,
     /// For each port, their ids by user. `None` has those that have not logged in.
     ids: [BTreeMap<Option<UserName>, BTreeSet<u64>>; 2],
     /// For each port, those that were refused, and only stay to be told so.
     refused: [BTreeSet<u64>; 2],
-    /// The evicted connections that have not ended yet, with their memory in bytes.
-    evicted: BTreeMap<u64, (Refusal, usize)>,
+    /// The evicted connections that have not ended yet.
+    evicted: BTreeMap<u64, Evicted>,
+}
+
+struct Evicted {
+    cause: Refusal,
+    /// The memory that counts against the budget until the connection has ended, in bytes.
+    bytes: usize,
 }
 
 struct Connection {
@@ -57,8 +64,16 @@ impl Connection {
 
 impl Table {
     pub(super) fn new(limits: Limits, metrics: Arc<Metrics>) -> Self {
-        let (open, ids, refused, evicted) = Default::default();
-        Self { limits, metrics, last_id: 0, open, open_bytes: 0, ids, refused, evicted }
+        Self {
+            limits,
+            metrics,
+            last_id: 0,
+            open: BTreeMap::new(),
+            open_bytes: 0,
+            ids: [BTreeMap::new(), BTreeMap::new()],
+            refused: [BTreeSet::new(), BTreeSet::new()],
+            evicted: BTreeMap::new(),
+        }
     }
 
     pub(super) fn set_limits(&mut self, limits: Limits) {
@@ -68,12 +83,12 @@ impl Table {
 
     /// Adds a connection. Returns its id, and a token that is cancelled when it must end.
     pub(super) fn insert(&mut self, port: Protocol, peer: SocketAddr) -> (u64, CancellationToken) {
-        // After the limit was lowered, all connections of a full port may have logged in.
-        if let Some(anonymous) = self.ids[port as usize].get(&None).filter(|_| self.is_full(port)) {
-            let not_probing = anonymous.iter().find(|id| !self.open[id].is_probing);
-            let oldest = self.refused[port as usize].first().or(not_probing).or(anonymous.first());
-            self.evict(*oldest.expect("no set of ids is empty"), Refusal::Connections);
+        if self.is_full(port)
+            && let Some(victim) = self.anonymous_to_evict(port)
+        {
+            self.evict(victim, Refusal::Connections);
         }
+
         self.last_id += 1;
         let id = self.last_id;
         let eviction = CancellationToken::new();
@@ -81,28 +96,61 @@ impl Table {
         (id, self.open[&id].eviction.clone())
     }
 
-    pub(super) fn set_probing(&mut self, id: u64, is_probing: bool) {
-        self.open.entry(id).and_modify(|connection| connection.is_probing = is_probing);
+    /// Returns the oldest connection of `port` that has not logged in. A connection that was
+    /// refused goes first, and one that waits for a probe goes last.
+    fn anonymous_to_evict(&self, port: Protocol) -> Option<u64> {
+        // After the limit was lowered, all connections of a full port may have logged in.
+        let anonymous = self.ids[port as usize].get(&None)?;
+        let refused = self.refused[port as usize].first();
+        let not_probing = anonymous.iter().find(|id| !self.open[id].is_probing);
+        refused.or(not_probing).or(anonymous.first()).copied()
     }
 
+    pub(super) fn set_probing(&mut self, id: u64, is_probing: bool) {
+        if let Some(connection) = self.open.get_mut(&id) {
+            connection.is_probing = is_probing;
+        }
+    }
+
+    /// Records the user of a connection. Fails if the connection logs in, and its port has no room.
     pub(super) fn set_user(&mut self, id: u64, user: Option<&str>) -> Result<(), PortFull> {
-        let changed = self.open.get(&id).filter(|it| it.user.as_deref() != user);
-        let Some(&Connection { port, peer, user: ref before, .. }) = changed else { return Ok(()) };
-        let mut users = self.ids[port as usize].iter().filter(|(name, _)| name.is_some());
-        let limit = self.limits.connections;
-        if before.is_none() && users.clone().map(|(_, ids)| ids.len()).sum::<usize>() >= limit {
-            let largest =
-                users.find(|(name, ids)| name.as_deref() != user && ids.len() > limit.div_ceil(2));
-            let Some(&newest) = largest.and_then(|(_, ids)| ids.last()) else {
+        let Some(connection) = self.open.get(&id) else { return Ok(()) };
+        if connection.user.as_deref() == user {
+            return Ok(());
+        }
+
+        let Connection { port, peer, .. } = *connection;
+        let is_logging_in = connection.user.is_none();
+        if is_logging_in && self.logged_in_count(port) >= self.limits.connections {
+            let Some(victim) = self.newest_of_dominant_user(port, user) else {
                 self.metrics.refusal(port, Refusal::Connections, peer);
                 self.refused[port as usize].insert(id);
-                return Err(PortFull(limit));
+                return Err(PortFull(self.limits.connections));
             };
-            self.evict(newest, Refusal::Connections);
+            self.evict(victim, Refusal::Connections);
         }
+
         let connection = self.take(id).expect("it is open");
         self.add(id, Connection { user: user.map(UserName::from), ..connection });
         Ok(())
+    }
+
+    fn logged_in_count(&self, port: Protocol) -> usize {
+        let users = self.ids[port as usize].iter().filter(|(name, _)| name.is_some());
+        users.map(|(_, ids)| ids.len()).sum()
+    }
+
+    /// Returns the newest connection of a user, other than `except`, who has more than half of the
+    /// connections that `port` allows. Such a user gives way, so that one user cannot keep others
+    /// out.
+    fn newest_of_dominant_user(&self, port: Protocol, except: Option<&str>) -> Option<u64> {
+        let half = self.limits.connections.div_ceil(2);
+        for (name, ids) in &self.ids[port as usize] {
+            if name.is_some() && name.as_deref() != except && ids.len() > half {
+                return ids.last().copied();
+            }
+        }
+        None
     }
 
     /// Changes one charge of a connection from `before` to `after` bytes.
@@ -117,17 +165,19 @@ impl Table {
     fn evict_for_memory(&mut self) {
         while self.open_bytes > self.limits.memory_bytes {
             let largest = self.open.iter().max_by_key(|(_, connection)| connection.bytes);
-            self.evict(*largest.expect("some connection has the bytes").0, Refusal::Memory);
+            let (&id, _) = largest.expect("some connection has the bytes");
+            self.evict(id, Refusal::Memory);
         }
     }
 
     fn evict(&mut self, id: u64, cause: Refusal) {
+        // The metrics have counted a refused connection already.
         let is_counted = self.refused.iter().any(|ids| ids.contains(&id));
         let connection = self.take(id).expect("it is open");
         if !is_counted {
             self.metrics.refusal(connection.port, cause, connection.peer);
         }
-        self.evicted.insert(id, (cause, connection.budgeted_bytes()));
+        self.evicted.insert(id, Evicted { cause, bytes: connection.budgeted_bytes() });
         connection.eviction.cancel();
     }
 
@@ -145,7 +195,10 @@ impl Table {
     fn take(&mut self, id: u64) -> Option<Connection> {
         let connection = self.open.remove(&id)?;
         self.refused[connection.port as usize].remove(&id);
-        self.ids[connection.port as usize].retain(|_, ids| !(ids.remove(&id) && ids.is_empty()));
+        self.ids[connection.port as usize].retain(|_, ids| {
+            ids.remove(&id);
+            !ids.is_empty()
+        });
         self.open_bytes -= connection.budgeted_bytes();
         Some(connection)
     }
@@ -166,12 +219,13 @@ impl Table {
         (self.limits.connections / CONNECTIONS_PER_SPARE).max(MIN_SPARE_CONNECTIONS)
     }
 
+    /// Returns whether all connections must pause until the evicted ones have freed their memory.
     pub(super) fn is_overdrawn(&self) -> bool {
         self.memory_bytes() > self.limits.memory_bytes + self.limits.memory_bytes / EVICTED_DIVISOR
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.open_bytes + self.evicted.values().map(|(_, bytes)| bytes).sum::<usize>()
+        self.open_bytes + self.evicted.values().map(|evicted| evicted.bytes).sum::<usize>()
     }
 
     pub(super) fn user(&self, id: u64) -> Option<UserName> {
@@ -179,6 +233,6 @@ impl Table {
     }
 
     pub(super) fn eviction_cause(&self, id: u64) -> Option<&'static str> {
-        self.evicted.get(&id).map(|(cause, _)| cause.explain())
+        self.evicted.get(&id).map(|evicted| evicted.cause.explain())
     }
 }

@@ -14,7 +14,7 @@ use super::error::Error;
 use crate::{
     budget::Account,
     shared::{Endpoints, Shared},
-    users::{Login, Permissions, Role},
+    users::{Login, Permissions, Role, Users},
 };
 
 /// The sender of an admitted request, and its way to the store.
@@ -34,28 +34,8 @@ impl Caller {
         endpoints: Endpoints,
         account: &Arc<Account>,
     ) -> Result<Self, Error> {
-        let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-        let host = text("host");
-        let origin = text("origin");
-        let is_own = |origin: &str| {
-            let pair = origin.split_once("://").zip(host);
-            pair.is_some_and(|((_, authority), host)| authority.eq_ignore_ascii_case(host))
-        };
-        // A request for an image or a script has no `Origin`. Following a link is harmless.
-        let is_embedded = matches!(text("sec-fetch-site"), Some("cross-site" | "same-site"))
-            && text("sec-fetch-dest") != Some("document");
-        if is_embedded || !origin.is_none_or(is_own) {
-            return Err(forbidden("the request comes from another site: send it from a program"));
-        }
-        // The names of a public address are unknown. There, only what a browser writes is checked.
-        let is_loopback = endpoints.local.ip().to_canonical().is_loopback();
-        let must_be_fixed = shared.users.is_open() && (is_loopback || origin.is_some());
-        if must_be_fixed && !host.is_none_or(is_fixed_host) {
-            return Err(forbidden(
-                "this host name could be a web page's: use localhost or an IP address, or give \
-                 the server --users",
-            ));
-        }
+        check_web_page(headers, endpoints, &shared.users)?;
+
         let caller = Self {
             shared: Arc::clone(shared),
             account: Arc::clone(account),
@@ -97,6 +77,38 @@ impl Caller {
     }
 }
 
+/// Fails if a browser may have sent the request for a page of another site.
+fn check_web_page(headers: &HeaderMap, endpoints: Endpoints, users: &Users) -> Result<(), Error> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let host = text("host");
+    let origin = text("origin");
+
+    // A request for an image or a script has no `Origin`. Following a link is harmless.
+    let is_embedded = matches!(text("sec-fetch-site"), Some("cross-site" | "same-site"))
+        && text("sec-fetch-dest") != Some("document");
+    if is_embedded || origin.is_some_and(|origin| !is_own_origin(origin, host)) {
+        return Err(forbidden("the request comes from another site: send it from a program"));
+    }
+
+    // Without a login, only `Host` can stop DNS rebinding. The names of a public address are
+    // unknown. There, only what a browser writes is checked.
+    let is_loopback = endpoints.local.ip().to_canonical().is_loopback();
+    let must_be_fixed = users.is_open() && (is_loopback || origin.is_some());
+    if must_be_fixed && host.is_some_and(|host| !is_fixed_host(host)) {
+        return Err(forbidden(
+            "this host name could be a web page's: use localhost or an IP address, or give \
+             the server --users",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns whether `origin`, such as `http://localhost:8080`, names the `host` of the request.
+fn is_own_origin(origin: &str, host: Option<&str>) -> bool {
+    let Some((_scheme, authority)) = origin.split_once("://") else { return false };
+    host.is_some_and(|host| authority.eq_ignore_ascii_case(host))
+}
+
 fn forbidden(message: &str) -> Error {
     Error::new(StatusCode::FORBIDDEN, message)
 }
@@ -111,8 +123,11 @@ fn is_fixed_host(host: &str) -> bool {
 /// Decodes basic authentication (RFC 7617).
 fn login(headers: &HeaderMap) -> Option<Login> {
     let (scheme, encoded) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+
     let decoded = STANDARD.decode(encoded.trim()).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;
-    let login = Login::new(&decoded[..colon], &decoded[colon + 1..]);
-    scheme.eq_ignore_ascii_case("basic").then_some(login)
+    Some(Login::new(&decoded[..colon], &decoded[colon + 1..]))
 }

@@ -43,6 +43,8 @@ pub(super) async fn serve<F: Future<Output = Response>>(
             Ok::<_, Infallible>(response)
         })
     });
+
+    // The connection borrows the stream, so it ends with this block, before the stream lingers.
     {
         let timed = InspectReader::new(&mut stream, |_: &[u8]| timer.on_read());
         let timed = InspectWriter::new(timed, |_: &[u8]| timer.on_write());
@@ -54,6 +56,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
             // Otherwise a reply may be copied into a buffer that never shrinks.
             .writev(true)
             .serve_connection(TokioIo::new(timed), service);
+
         let mut connection = pin!(connection);
         tokio::select! {
             _ = &mut connection => {}
@@ -79,34 +82,44 @@ enum Phase {
 
 /// A connection's phase, and the time of its latest progress. hyper's own timer has one duration
 /// for headers and idleness, and none for a client that does not read.
-struct Timer(Mutex<(Phase, Instant)>);
+struct Timer(Mutex<Progress>);
+
+#[derive(Clone, Copy)]
+struct Progress {
+    phase: Phase,
+    since: Instant,
+}
 
 impl Timer {
     fn new() -> Self {
-        Self(Mutex::new((Phase::Headers, Instant::now())))
+        Self(Mutex::new(Progress { phase: Phase::Headers, since: Instant::now() }))
     }
 
     fn restart(&self, phase: Phase) {
-        *lock(&self.0) = (phase, Instant::now());
+        *lock(&self.0) = Progress { phase, since: Instant::now() };
     }
 
+    /// Notes that bytes have arrived. Only the first bytes of a request restart the timer, so a
+    /// client cannot keep the connection by sending its headers slowly.
     fn on_read(&self) {
-        let (phase, _) = *lock(&self.0);
+        let phase = lock(&self.0).phase;
         if phase == Phase::Idle {
             self.restart(Phase::Headers);
         }
     }
 
+    /// Notes that the client has taken a part of a reply.
     fn on_write(&self) {
-        let (phase, _) = *lock(&self.0);
+        let phase = lock(&self.0).phase;
         if phase != Phase::Responding {
             self.restart(Phase::Idle);
         }
     }
 
+    /// Returns once the connection has made no progress for as long as its phase allows.
     async fn expired(&self) {
         loop {
-            let (phase, since) = *lock(&self.0);
+            let Progress { phase, since } = *lock(&self.0);
             let now = Instant::now();
             let limit = if phase == Phase::Headers { HEADER_TIMEOUT } else { IDLE_TIMEOUT };
             if since + limit <= now {

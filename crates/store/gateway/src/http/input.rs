@@ -31,6 +31,7 @@ pub(super) async fn body(
     if body.size_hint().lower() > max_bytes as u64 {
         return Err(too_large());
     }
+
     let read = async {
         // Each chunk is copied: a list of tiny chunks would be much larger than their content.
         let mut chunks = body.into_data_stream();
@@ -49,6 +50,7 @@ pub(super) async fn body(
         drop(charge);
         Ok(account.charged(all.into_boxed_slice().into()))
     };
+
     timeout(BODY_TIMEOUT, read).await.unwrap_or_else(|_| {
         let message = format!("not applied: the body did not arrive within {BODY_TIMEOUT:?}");
         Err(Error::new(StatusCode::REQUEST_TIMEOUT, message))
@@ -83,7 +85,12 @@ pub(super) fn query<const N: usize>(
 
 /// Parses a number that consists only of digits.
 pub(super) fn number(text: &[u8]) -> Option<u64> {
-    str::from_utf8(text).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
+    let text = str::from_utf8(text).ok()?;
+    // `parse` would accept a plus sign.
+    if text.starts_with('+') {
+        return None;
+    }
+    text.parse().ok()
 }
 
 pub(super) fn version(text: &[u8]) -> Result<Version, Error> {
@@ -97,6 +104,10 @@ pub(super) fn ttl(text: &[u8]) -> Result<Expiry, Error> {
         return Ok(Expiry::Never);
     }
     let ttl = str::from_utf8(text).ok().and_then(|text| humantime::parse_duration(text).ok());
-    let message = "a ttl is a number above 0 with a unit, such as 500ms, 60s or 1h30m";
-    ttl.filter(|ttl| !ttl.is_zero()).map(Expiry::In).ok_or_else(|| Error::bad_request(message))
+    match ttl {
+        Some(ttl) if !ttl.is_zero() => Ok(Expiry::In(ttl)),
+        _ => Err(Error::bad_request(
+            "a ttl is a number above 0 with a unit, such as 500ms, 60s or 1h30m",
+        )),
+    }
 }

@@ -25,6 +25,7 @@ const MAX_LIMIT: u64 = 1000;
 /// How long a listing may look for its first key.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Answers `GET /v1/kv/KEY` with the value as the body.
 pub(super) async fn get(
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -33,27 +34,31 @@ pub(super) async fn get(
     let key = input::path_argument(&uri);
     let [] = input::query(&uri, [])?;
     caller.check(Role::Read, &key)?;
+
     let _permit = caller.account.store_permit(1, key.len()).await?;
     caller.account.outages().check_reads([&key])?;
     let read = caller.client().await?.transactions().get_many(vec![key.clone()]).await?.pop();
     let Some(ReadResult { value: Some(value), version, deadline }) = read else {
         return Err(Error::new(StatusCode::NOT_FOUND, "the key does not exist"));
     };
-    let matches = |tags: &HeaderValue| {
-        let mut tags = tags.as_bytes().split(|byte| *byte == b',').map(unquote);
-        tags.any(|tag| tag == b"*" || input::number(tag) == Some(version.0))
-    };
-    if !headers.get(header::IF_MATCH).is_none_or(matches) {
+
+    if headers.get(header::IF_MATCH).is_some_and(|tags| !lists_version(tags, version)) {
         return Err(precondition_failed(AbortReason::CompareFailed(key, Some(version))));
     }
     let expiry = AppendHeaders(deadline.map(|deadline| ("synod-expires-at", json::time(deadline))));
-    Ok(if headers.get(header::IF_NONE_MATCH).is_some_and(matches) {
-        (StatusCode::NOT_MODIFIED, etag(version), expiry, ()).into_response()
-    } else {
-        (etag(version), expiry, value).into_response()
-    })
+    if headers.get(header::IF_NONE_MATCH).is_some_and(|tags| lists_version(tags, version)) {
+        return Ok((StatusCode::NOT_MODIFIED, etag(version), expiry, ()).into_response());
+    }
+    Ok((etag(version), expiry, value).into_response())
 }
 
+/// Returns whether a list of entity tags has `version`, or `*`, which stands for any version.
+fn lists_version(tags: &HeaderValue, version: Version) -> bool {
+    let mut tags = tags.as_bytes().split(|byte| *byte == b',').map(unquote);
+    tags.any(|tag| tag == b"*" || input::number(tag) == Some(version.0))
+}
+
+/// Answers `PUT /v1/kv/KEY`, whose body is the new value.
 pub(super) async fn put(
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -63,15 +68,24 @@ pub(super) async fn put(
     let key = input::path_argument(&uri);
     let [ttl] = input::query(&uri, ["ttl"])?;
     caller.check(Role::Write, &key)?;
-    let expiry = ttl.map_or(Ok(Expiry::Never), |ttl| input::ttl(&ttl))?;
-    let mut ops = vec![Op::Put(input::body(body, MAX_VALUE, &caller.account).await?)];
-    ops.extend((expiry != Expiry::Never).then_some(Op::Expire(expiry)));
+    let expiry = match ttl {
+        Some(ttl) => input::ttl(&ttl)?,
+        None => Expiry::Never,
+    };
+
+    let value = input::body(body, MAX_VALUE, &caller.account).await?;
+    let mut ops = vec![Op::Put(value)];
+    if expiry != Expiry::Never {
+        ops.push(Op::Expire(expiry));
+    }
+
     let [OpResult::Written(version), ..] = write(&caller, &key, &headers, ops).await?[..] else {
         return Err(Error::lost_result());
     };
     Ok((etag(version), Json(json::entry(key, None, Some(version), None))).into_response())
 }
 
+/// Answers `DELETE /v1/kv/KEY`.
 pub(super) async fn delete(
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -91,6 +105,21 @@ async fn write(
     headers: &HeaderMap,
     ops: Vec<Op>,
 ) -> Result<Vec<OpResult>, Error> {
+    let compares = parse_conditions(headers)?;
+    let client = caller.client().await?.transactions().clone();
+    let key = key.clone();
+    let permit = caller.account.store_permit(0, ops.iter().map(Op::size).sum()).await?;
+
+    // The user may have been restricted while the body arrived.
+    caller.check(Role::Write, &key)?;
+    caller.account.outages().check_writes([&key])?;
+
+    let update = async move { client.update(key, compares, ops).await };
+    permit.run(update).await?.map_err(precondition_failed)
+}
+
+/// Returns the conditions that `If-Match` and `If-None-Match` put on a write.
+fn parse_conditions(headers: &HeaderMap) -> Result<Vec<Compare>, Error> {
     let mut compares = Vec::new();
     for tag in headers.get_all(header::IF_MATCH) {
         compares.push(Compare::Exists);
@@ -104,14 +133,7 @@ async fn write(
         }
         compares.push(Compare::Absent);
     }
-    let client = caller.client().await?.transactions().clone();
-    let key = key.clone();
-    let permit = caller.account.store_permit(0, ops.iter().map(Op::size).sum()).await?;
-    // The user may have been restricted while the body arrived.
-    caller.check(Role::Write, &key)?;
-    caller.account.outages().check_writes([&key])?;
-    let update = async move { client.update(key, compares, ops).await };
-    permit.run(update).await?.map_err(precondition_failed)
+    Ok(compares)
 }
 
 fn precondition_failed(reason: AbortReason) -> Error {
@@ -130,6 +152,7 @@ fn unquote(tag: &[u8]) -> &[u8] {
     }
 }
 
+/// Answers `GET /v1/kv/` with one page of keys, and with the link to the next page if there is one.
 pub(super) async fn list(
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -142,30 +165,50 @@ pub(super) async fn list(
     let Some(limit @ 1..=MAX_LIMIT) = limit else {
         return Err(Error::bad_request(format!("limit is a number from 1 to {MAX_LIMIT}")));
     };
-    let (is_keys_only, projection) = match keys_only.as_deref() {
-        None | Some(b"false") => (false, Projection::Values),
-        Some(b"true") => (true, Projection::Keys),
+    let is_keys_only = match keys_only.as_deref() {
+        None | Some(b"false") => false,
+        Some(b"true") => true,
         Some(_) => return Err(Error::bad_request("keys_only is true or false")),
     };
-    let mut range = KeyRange::prefix(prefix.clone());
-    if let Some(mut after) = after {
-        // No key lies between a longer bound and this part of it.
-        after.truncate(MAX_KEY);
-        range.start = range.start.max(KeyRange::single(after).end.unwrap_or_default());
-    }
-    let scan = Scan { range, limit: limit as usize, projection };
+
+    let scan = Scan {
+        range: range_after(prefix.clone(), after),
+        limit: limit as usize,
+        projection: if is_keys_only { Projection::Keys } else { Projection::Values },
+    };
     let _permit = caller.account.store_permit(scan.limit, 0).await?;
     let store = caller.client().await?.store();
     let page = timeout(LIST_TIMEOUT, read_page(store, caller.account.outages(), scan)).await;
     let page = page.map_err(|_| Error::unavailable("the keys stay locked: try again"))??;
-    let next = page.next.and(page.entries.last()).map(|(last, _)| {
-        let [prefix, after] = [&prefix, last].map(|key| percent_encode(key, NON_ALPHANUMERIC));
-        format!("/v1/kv/?prefix={prefix}&after={after}&limit={limit}&keys_only={is_keys_only}")
-    });
-    let entries = page.entries.into_iter().map(|(key, Entry { value, version, deadline })| {
-        json::entry(key, (!is_keys_only).then_some(value), Some(version), deadline)
-    });
-    Ok(json::reply(json!({"entries": Value::from_iter(entries), "next": next})))
+
+    let next = match page.entries.last() {
+        Some((last, _)) if page.next.is_some() => {
+            let prefix = percent_encode(&prefix, NON_ALPHANUMERIC);
+            let after = percent_encode(last, NON_ALPHANUMERIC);
+            Some(format!(
+                "/v1/kv/?prefix={prefix}&after={after}&limit={limit}&keys_only={is_keys_only}"
+            ))
+        }
+        _ => None,
+    };
+    let mut entries = Vec::with_capacity(page.entries.len());
+    for (key, Entry { value, version, deadline }) in page.entries {
+        let value = if is_keys_only { None } else { Some(value) };
+        entries.push(json::entry(key, value, Some(version), deadline));
+    }
+    Ok(json::reply(json!({"entries": entries, "next": next})))
+}
+
+/// Returns the range of the keys that begin with `prefix` and, if it is given, come `after` a key.
+fn range_after(prefix: Bytes, after: Option<Bytes>) -> KeyRange {
+    let mut range = KeyRange::prefix(prefix);
+    if let Some(mut after) = after {
+        // No key lies between a longer bound and this part of it.
+        after.truncate(MAX_KEY);
+        let next_key = KeyRange::single(after).end.unwrap_or_default();
+        range.start = range.start.max(next_key);
+    }
+    range
 }
 
 /// Reads a page that is empty only at the end of the range, so that its last key can be the cursor.
@@ -190,7 +233,9 @@ async fn read_page(
         bytes <= MAX_PAGE_BYTES
     });
     let count = fitting.count().max(1);
-    page.next = page.entries.get(count).map(|(key, _)| key.clone()).or(page.next);
+    if let Some((first_left_out, _)) = page.entries.get(count) {
+        page.next = Some(first_left_out.clone());
+    }
     page.entries.truncate(count);
     Ok(page)
 }

@@ -44,11 +44,17 @@ struct Transaction {
 // Each item is checked as soon as it is read. A body full of `{}` would otherwise take 200 MiB.
 #[derive(Deserialize)]
 #[serde(try_from = "ConditionFields")]
-struct Condition(Bytes, Compare);
+struct Condition {
+    key: Bytes,
+    compare: Compare,
+}
 
 #[derive(Deserialize)]
 #[serde(try_from = "StepFields")]
-struct Step(Bytes, Op);
+struct Step {
+    key: Bytes,
+    op: Op,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a condition")]
@@ -86,7 +92,7 @@ impl TryFrom<ConditionFields> for Condition {
             (None, None, Some(false)) => Compare::Absent,
             _ => return Err(Error::bad_request("a condition has one of version, value, exists")),
         };
-        Ok(Self(fields.key.0, compare))
+        Ok(Self { key: fields.key.0, compare })
     }
 }
 
@@ -101,12 +107,16 @@ impl TryFrom<StepFields> for Step {
                  (and min, max), expire with ttl",
             )
         };
+
+        // Exactly one field names the operation, and holds its key.
         let names = ["get", "put", "append", "delete", "add", "expire"];
         let keys = names.into_iter().zip([get, put, append, delete, add, expire]);
         let mut given = keys.filter_map(|(name, key)| Some((name, key?.0)));
         let (Some((name, key)), None) = (given.next(), given.next()) else {
             return Err(malformed());
         };
+
+        // Each operation needs its own fields, and allows no others.
         let op = match (name, value, ttl, by, min.or(max)) {
             ("get", None, None, None, None) => Op::Get,
             ("put", Some(Data(value)), None, None, None) => Op::Put(value),
@@ -118,7 +128,7 @@ impl TryFrom<StepFields> for Step {
             ("expire", None, Some(ttl), None, None) => Op::Expire(input::ttl(ttl.as_bytes())?),
             _ => return Err(malformed()),
         };
-        Ok(Self(key, op))
+        Ok(Self { key, op })
     }
 }
 
@@ -131,8 +141,8 @@ fn parse(body: Bytes) -> Result<MiniTransaction, Error> {
         return Err(Error::bad_request("a transaction needs a step in `then`"));
     }
     Ok(MiniTransaction {
-        compares: conditions.into_iter().map(|Condition(key, compare)| (key, compare)).collect(),
-        ops: steps.into_iter().map(|Step(key, op)| (key, op)).collect(),
+        compares: conditions.into_iter().map(|Condition { key, compare }| (key, compare)).collect(),
+        ops: steps.into_iter().map(|Step { key, op }| (key, op)).collect(),
     })
 }
 
@@ -144,10 +154,12 @@ pub(super) async fn run(
 ) -> Result<Response, Error> {
     let [] = input::query(&uri, [])?;
     let text = input::body(body, MAX_BODY_BYTES, &caller.account).await?;
+
     // Parsing multiplies the size, so it needs the permit too.
     let steps = text.len() / STEP_BYTES;
     let permit = caller.account.store_permit(steps, text.len() + steps * KEY_OVERHEAD).await?;
     let body = parse(text)?;
+
     for (key, _) in &body.compares {
         caller.check(Role::Read, key)?;
     }
@@ -155,24 +167,37 @@ pub(super) async fn run(
         caller.check(if op.is_read_only() { Role::Read } else { Role::Write }, key)?;
     }
     caller.account.outages().check_transaction(&body)?;
+
     let keys: Vec<_> = body.ops.iter().map(|(key, _)| key.clone()).collect();
     let client = caller.client().await?.transactions().clone();
     let results = permit.run(async move { client.txn(body).await }).await?;
-    let mut bytes = 0;
-    let results = keys.into_iter().zip(results).map(|(key, result)| {
-        let OpResult::Read(read) = &result else { return describe(key, result) };
-        bytes += read.value.as_ref().map_or(0, Bytes::len);
-        describe(key, if bytes > MAX_READ_BYTES { OpResult::Discarded } else { result })
-    });
-    // A tree of all results would have twenty times the size of their text.
-    let results = results.map(|result| result.to_string()).collect::<Vec<_>>().join(",");
+
+    let results = describe_all(keys, results);
     Ok(reply(format_args!(r#"{{"committed":true,"results":[{results}]}}"#)))
+}
+
+/// Returns the results as JSON objects with commas between them. Once the values exceed
+/// [`MAX_READ_BYTES`], the reads are reported as discarded.
+fn describe_all(keys: Vec<Bytes>, results: Vec<OpResult>) -> String {
+    let mut texts = Vec::with_capacity(results.len());
+    let mut read_bytes = 0;
+    for (key, mut result) in keys.into_iter().zip(results) {
+        if let OpResult::Read(read) = &result {
+            read_bytes += read.value.as_ref().map_or(0, Bytes::len);
+            if read_bytes > MAX_READ_BYTES {
+                result = OpResult::Discarded;
+            }
+        }
+        // A tree of all results would have twenty times the size of their text.
+        texts.push(describe(key, result).to_string());
+    }
+    texts.join(",")
 }
 
 fn describe(key: Bytes, result: OpResult) -> Value {
     let (name, value) = match result {
         OpResult::Read(read) if read.value.is_some() => {
-            let version = (!read.lacks_version()).then_some(read.version);
+            let version = if read.lacks_version() { None } else { Some(read.version) };
             return entry(key, read.value, version, read.deadline);
         }
         OpResult::Read(_) => ("value", Value::Null),
@@ -202,6 +227,7 @@ pub(super) async fn outcome(
         // A handle can be guessed, and does not tell which keys its transaction has.
         caller.check(Role::Write, b"")?;
     }
+
     // The caller would take a 503, "not applied", for the outcome.
     let client = caller.client().await.map_err(|_| Error::unknown(&handle))?;
     let mut client = client.transactions().clone();
@@ -224,6 +250,7 @@ pub(super) async fn outcome(
     if let (Err(_), Some(datastore::Error::Unreachable(cause))) = (&status, outage) {
         return Err(Error::unknown_because(&handle, &cause));
     }
+
     let status = match status? {
         Some(GlobalTxnStatus::Committed) => "committed",
         Some(GlobalTxnStatus::Aborted) => "aborted",

@@ -14,7 +14,7 @@ use axum::{
 };
 use bytes::Bytes;
 use datastore::{Change, KeyRange, Watch, WatchError, Write};
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use serde_json::{Value, json};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -33,6 +33,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a group has not answered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Answers `GET /v1/watch` with a stream of events, which ends after an error or at the shutdown.
 pub(super) async fn start(
     State(slots): State<Arc<Semaphore>>,
     Extension(caller): Extension<Caller>,
@@ -42,9 +43,17 @@ pub(super) async fn start(
     let [prefix] = input::query(&uri, ["prefix"])?;
     let prefix = prefix.unwrap_or_default();
     caller.check(Role::Read, &prefix)?;
-    let saved = headers.get("last-event-id").filter(|id| !id.is_empty());
-    let saved = saved.map(|id| id.to_str().unwrap_or_default().parse()).transpose();
-    let saved = saved.map_err(|_| Error::bad_request("Last-Event-ID is not the id of an event"))?;
+    let saved = match headers.get("last-event-id") {
+        Some(id) if !id.is_empty() => {
+            let position = id.to_str().unwrap_or_default().parse();
+            Some(
+                position
+                    .map_err(|_| Error::bad_request("Last-Event-ID is not the id of an event"))?,
+            )
+        }
+        _ => None,
+    };
+
     let slot = slots.try_acquire_owned().map_err(|_| {
         Error::unavailable(format!("this server has {MAX_WATCHES} watches already: use another"))
     })?;
@@ -53,23 +62,17 @@ pub(super) async fn start(
     let store = caller.client().await?.store();
     caller.account.outages().check_shards(&store.shards_of_range(&range).await?)?;
     let watch = store.watch(range, saved).await?;
+
     let shutdown = caller.shared.shutdown.clone().cancelled_owned();
     let account = Arc::clone(&caller.account);
     let watcher = Watcher { caller, prefix, watch, is_resuming, _slot: slot };
-    let first = (!is_resuming).then(|| watcher.event("progress", &json!({})));
-    let rest = stream::unfold(Some(watcher), |watcher| async {
-        let mut watcher = watcher?;
-        Some(match watcher.next_event().await {
-            Ok(event) => (event, Some(watcher)),
-            Err(error) => (format!("event: end\ndata: {}\n\n", error.body), None),
-        })
-    });
-    let events = stream::iter(first).chain(rest).take_until(shutdown);
-    let body =
-        Body::from_stream(events.map(move |it| Ok::<_, Infallible>(account.charged(it.into()))));
+    let events = watcher.into_events().take_until(shutdown);
+    let chunks = events.map(move |event| Ok::<_, Infallible>(account.charged(event.into())));
+    let body = Body::from_stream(chunks);
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
 }
 
+/// The state of one watch.
 struct Watcher {
     caller: Caller,
     prefix: Bytes,
@@ -80,6 +83,20 @@ struct Watcher {
 }
 
 impl Watcher {
+    /// Returns the events of the watch. An error becomes the last event, `end`.
+    fn into_events(self) -> impl Stream<Item = String> {
+        // A new watch tells its position at once, so that its client can resume from there.
+        let first = if self.is_resuming { None } else { Some(self.event("progress", &json!({}))) };
+        let rest = stream::unfold(Some(self), |watcher| async {
+            let mut watcher = watcher?;
+            Some(match watcher.next_event().await {
+                Ok(event) => (event, Some(watcher)),
+                Err(error) => (format!("event: end\ndata: {}\n\n", error.body), None),
+            })
+        });
+        stream::iter(first).chain(rest)
+    }
+
     /// Waits for the next event. An error ends the watch.
     async fn next_event(&mut self) -> Result<String, Error> {
         let result = self.next_change().await;
@@ -100,11 +117,12 @@ impl Watcher {
 
     /// Waits for the next change. Returns `None` if there is none, and the watch is current.
     async fn next_change(&mut self) -> Result<Option<Change>, WatchError> {
-        if !std::mem::take(&mut self.is_resuming)
-            && let Ok(result) = timeout(PROGRESS_INTERVAL, self.watch.next()).await
-        {
+        // A watch that resumes catches up at once, so that its client soon gets a first event.
+        let is_resuming = std::mem::take(&mut self.is_resuming);
+        if !is_resuming && let Ok(result) = timeout(PROGRESS_INTERVAL, self.watch.next()).await {
             return result.map(Some);
         }
+
         let result = timeout(PROGRESS_INTERVAL, self.watch.catch_up()).await;
         result.unwrap_or(Err(WatchError::Unreachable(String::new())))
     }
@@ -125,6 +143,7 @@ fn describe(Change { key, version, write }: Change) -> Value {
     };
     let mut object = json::entry(key, value, Some(version), deadline);
     object["change"] = kind.into();
+    // An explicit null tells the client that the deadline was removed.
     if kind == "expire" && deadline.is_none() {
         object["expires_at"] = Value::Null;
     }

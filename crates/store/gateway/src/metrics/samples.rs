@@ -13,9 +13,16 @@ use protocol::Histogram;
 /// The names and values of a sample's labels.
 pub type Labels<'a> = &'a [(&'static str, &'a str)];
 
-/// The values of all metrics at one moment. Each metric is given by its name and its help text.
+/// The values of all metrics at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct Samples(BTreeMap<(&'static str, &'static str), Vec<Sample>>);
+pub struct Samples(BTreeMap<Metric, Vec<Sample>>);
+
+/// What the samples of one metric have in common. They differ in their labels.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Metric {
+    name: &'static str,
+    help: &'static str,
+}
 
 #[derive(Clone, Debug)]
 struct Sample {
@@ -55,7 +62,7 @@ impl Samples {
 
     fn add(&mut self, name: &'static str, help: &'static str, labels: Labels, value: Value) {
         let labels = labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        self.0.entry((name, help)).or_default().push(Sample { labels, value });
+        self.0.entry(Metric { name, help }).or_default().push(Sample { labels, value });
     }
 
     pub(crate) fn into_text(self) -> String {
@@ -69,7 +76,7 @@ impl Samples {
 
 impl Collector for Samples {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        for ((name, help), samples) in &self.0 {
+        for (Metric { name, help }, samples) in &self.0 {
             let kind = match samples[0].value {
                 Value::Gauge(_) => MetricType::Gauge,
                 Value::Counter(_) => MetricType::Counter,

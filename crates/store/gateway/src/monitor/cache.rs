@@ -33,13 +33,18 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
         compute: F,
     ) -> Shared<BoxFuture<'static, T>> {
         let mut latest = lock(&self.latest);
-        latest.take_if(|it| it.result.peek().is_some() && it.started_at.elapsed() >= self.max_age);
-        let start = || {
-            let result = compute.boxed().shared();
-            // It must finish without its callers, or a later one would resume it and get old facts.
-            tokio::spawn(result.clone());
-            Computation { started_at: Instant::now(), result }
-        };
-        latest.get_or_insert_with(start).result.clone()
+        if let Some(Computation { started_at, result }) = &*latest {
+            let is_running = result.peek().is_none();
+            if is_running || started_at.elapsed() < self.max_age {
+                return result.clone();
+            }
+        }
+
+        // The computation must finish without its callers, or a later caller would resume it and
+        // get old facts.
+        let result = compute.boxed().shared();
+        tokio::spawn(result.clone());
+        *latest = Some(Computation { started_at: Instant::now(), result: result.clone() });
+        result
     }
 }

@@ -19,17 +19,25 @@ pub fn report(report: &Report) -> String {
             row["state"] = json!(health.state.name());
             row["behind"] = json!(health.behind);
             row["last_contact_ms"] = json!(health.last_contact.map(|time| time.as_millis() as u64));
-            if let Some(id) = id.filter(|_| !group.gid.is_some()) {
+            if let Some(id) = id
+                && !group.gid.is_some()
+            {
                 row["service"] = json!(id.label());
             }
             rows.push(row);
         }
     }
-    rows.extend(report.idle.iter().map(|IdleNode { node, address, role, state }| {
-        let is_up = *state == MemberState::Up;
-        let state = state.name();
-        json!({"node": node.0, "address": address, "up": is_up, "state": state, "role": role})
-    }));
+
+    for IdleNode { node, address, role, state } in &report.idle {
+        rows.push(json!({
+            "node": node.0,
+            "address": address,
+            "up": *state == MemberState::Up,
+            "state": state.name(),
+            "role": role,
+        }));
+    }
+
     let mut details = json!({});
     if let Some(ShardView { owners, moving, keys }) = &report.shards {
         details["shards"] = json!({"owners": owners, "moving_from": moving, "keys": keys});
@@ -45,7 +53,10 @@ pub fn report(report: &Report) -> String {
 
 /// Returns the object for the status of the node at `addr`, or for the reason why there is none.
 pub fn reply(node: NodeId, addr: &str, status: &Result<impl Serialize, String>) -> Value {
-    let mut row = status.as_ref().map_or_else(|error| json!({"error": error}), |it| json!(it));
+    let mut row = match status {
+        Ok(status) => json!(status),
+        Err(error) => json!({"error": error}),
+    };
     row["node"] = json!(node.0);
     row["address"] = json!(addr);
     row["up"] = json!(status.is_ok());

@@ -45,10 +45,12 @@ pub(super) async fn add_node(
     };
     let stats = join_all(node.replicas.iter().map(ask));
     let (stats, measured) = join(stats, measure_peers(node)).await;
+
     for (replica, (stats, oldest)) in node.replicas.iter().zip(stats) {
         let labels = &[("group", replica.group.as_str())];
         // A replica that does not run must raise the same alert as one without a leader.
-        let has_leader = replica.status.iter().any(|it| it.replica.consensus.leader.is_some());
+        let has_leader =
+            replica.status.as_ref().is_some_and(|status| status.replica.consensus.leader.is_some());
         let help = "1 if the replica is in contact with a leader.";
         samples.gauge("synod_server_has_leader", help, labels, has_leader.into());
         if let Some(status) = &replica.status {
@@ -64,15 +66,26 @@ pub(super) async fn add_node(
             samples.gauge("synod_oldest_prepared_transaction_seconds", help, labels, seconds);
         }
     }
-    let memory = node.replicas.iter().filter_map(|it| it.status.as_ref()?.replica.memory);
-    if let Some(memory) = memory.max_by_key(|it| it.data_bytes) {
+
+    let memory = node.replicas.iter().filter_map(|replica| replica.status.as_ref()?.replica.memory);
+    if let Some(memory) = memory.max_by_key(|memory| memory.data_bytes) {
         add_memory(samples, memory);
     }
+    add_round_trips(samples, round_trips, measured);
+}
+
+/// Records the `measured` round trips, and adds the histogram of each peer. Former peers are
+/// forgotten.
+fn add_round_trips(
+    samples: &mut Samples,
+    round_trips: &Mutex<BTreeMap<NodeId, Histogram>>,
+    measured: BTreeMap<NodeId, Option<Duration>>,
+) {
     let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
     round_trips.retain(|peer, _| measured.contains_key(peer));
     for (peer, time) in measured {
         let histogram = round_trips.entry(peer).or_default();
-        for time in time {
+        if let Some(time) = time {
             histogram.record(time);
         }
         let name = "synod_network_peer_round_trip_time_seconds";
@@ -89,20 +102,24 @@ fn add_voters_up(
     status: &NodeStatus,
     registry: Option<&Registry>,
 ) {
-    let Some(membership) =
-        status.replica.consensus.membership.as_ref().filter(|_| is_leader(status))
-    else {
+    if !is_leader(status) {
         return;
-    };
+    }
+    let Some(membership) = &status.replica.consensus.membership else { return };
+
     let seen = GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))]);
-    let voters: Vec<_> = membership.voters.keys().map(|it| (*it, seen.is_working(*it))).collect();
+    let voters: Vec<_> =
+        membership.voters.keys().map(|voter| (*voter, seen.is_working(*voter))).collect();
     let up = voters.iter().filter(|(_, is_up)| *is_up).count();
     let help = "Voters that work, as far as this leader knows, including itself.";
     samples.gauge("synod_server_voters_up", help, &[("group", group)], up as f64);
-    let Some(it) = registry.map(|registry| tolerance(registry, [voters])) else { return };
-    for (domain, count, wanted) in
-        [("node", it.nodes, it.wanted_nodes), ("zone", it.zones, it.wanted_zones)]
-    {
+
+    let Some(registry) = registry else { return };
+    let tolerated = tolerance(registry, [voters]);
+    for (domain, count, wanted) in [
+        ("node", tolerated.nodes, tolerated.wanted_nodes),
+        ("zone", tolerated.zones, tolerated.wanted_zones),
+    ] {
         let labels = &[("group", group), ("domain", domain)];
         let help = "Further nodes, or whole zones, whose failure the group survives.";
         samples.gauge("synod_server_tolerated_failures", help, labels, count as f64);
@@ -124,18 +141,24 @@ fn add_memory(samples: &mut Samples, memory: MemoryUse) {
 
 /// Sends a local query to a replica, if it has shards.
 async fn ask_shards<R: Codec>(replica: &Replica, me: NodeId, query: impl Codec) -> Option<R> {
-    replica.has_shards.then_some(())?;
-    R::decode(&replica.connections.query_once(me, query.to_bytes()).await.ok()?)
+    if !replica.has_shards {
+        return None;
+    }
+    let reply = replica.connections.query_once(me, query.to_bytes()).await.ok()?;
+    R::decode(&reply)
 }
 
 /// Returns the time of a call to each peer, or `None` if it does not answer.
 async fn measure_peers(node: &Probe) -> BTreeMap<NodeId, Option<Duration>> {
+    // Each peer is called once, over the connections of the first replica that knows the peer.
     let mut peers = BTreeMap::new();
     for replica in &node.replicas {
-        for peer in replica.status.iter().flat_map(|status| &status.replica.consensus.peers) {
+        let Some(status) = &replica.status else { continue };
+        for peer in &status.replica.consensus.peers {
             peers.entry(peer.node).or_insert(replica);
         }
     }
+
     let calls: Vec<_> = peers.into_iter().map(|(peer, replica)| measure(replica, peer)).collect();
     join_all(calls).await.into_iter().collect()
 }
@@ -145,7 +168,8 @@ async fn measure(replica: &Replica, peer: NodeId) -> (NodeId, Option<Duration>) 
         // The first call also connects.
         replica.connections.members(peer).await.ok()?;
         let start = Instant::now();
-        replica.connections.members(peer).await.ok().map(|_| start.elapsed())
+        replica.connections.members(peer).await.ok()?;
+        Some(start.elapsed())
     };
     (peer, timeout(CALL_TIMEOUT, calls).await.ok().flatten())
 }
@@ -153,7 +177,7 @@ async fn measure(replica: &Replica, peer: NodeId) -> (NodeId, Option<Duration>) 
 fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     let NodeStatus { replica, log, requests, .. } = status;
     let consensus = &replica.consensus;
-    let voters = consensus.membership.as_ref().map_or(0, |it| it.voters.len());
+    let voters = consensus.membership.as_ref().map_or(0, |membership| membership.voters.len());
     for (name, help, value) in [
         ("synod_server_is_leader", "1 if the replica leads.", is_leader(status).into()),
         ("synod_server_voters", "Voters of the group.", voters as u64),
@@ -161,6 +185,7 @@ fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     ] {
         samples.gauge(name, help, labels, value as f64);
     }
+
     for (name, help, value) in [
         ("synod_server_leader_changes_seen_total", "Leaders seen.", replica.leader_changes),
         ("synod_server_proposals_committed_total", "Committed slots.", consensus.committed.0),
@@ -170,15 +195,19 @@ fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     ] {
         samples.counter(name, help, labels, value as f64);
     }
+
     let help = "Durations of the commands that clients sent here.";
     samples.histogram("synod_server_write_duration_seconds", help, labels, &requests.command_times);
+
     if let Some(clocks) = &replica.clocks {
         let help = "1 if enough clocks agree for keys to expire.";
         samples.gauge("synod_server_has_time", help, labels, clocks.has_time.into());
-        let seconds = clocks.offset_millis.get(&replica.me).map_or(0.0, |it| *it as f64 / 1e3);
+        let offset_millis = clocks.offset_millis.get(&replica.me);
+        let seconds = offset_millis.map_or(0.0, |millis| *millis as f64 / 1e3);
         let help = "How far this node's clock is ahead of the group's time.";
         samples.gauge("synod_clock_offset_seconds", help, labels, seconds);
     }
+
     add_storage(samples, labels, replica.state_bytes, replica.is_full, log.as_ref());
 }
 
@@ -209,12 +238,14 @@ fn add_shards(samples: &mut Samples, group: &str, stats: GroupStats) {
     let GroupStats { keys, serving, outgoing, incoming, frozen, received } = stats;
     let labels = [("group", group)];
     add_keys(samples, &labels, keys);
+
     let phases =
         [("serving", serving), ("outgoing", outgoing), ("incoming", incoming), ("frozen", frozen)];
     for (phase, count) in phases {
         let labels = [labels[0], ("phase", phase)];
         samples.gauge("synod_shards", "Shards in each phase of migration.", &labels, count as f64);
     }
+
     let help = "Shards received from other groups.";
     samples.counter("synod_shard_moves_total", help, &labels, received as f64);
 }

@@ -21,9 +21,9 @@ pub(super) fn samples(started_at: SystemTime, certificates: Option<&Certificates
     if let Some(seconds) = cpu_seconds() {
         samples.counter("process_cpu_seconds_total", "User and system CPU time.", &[], seconds);
     }
-    let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).ok().map(|it| it.as_secs_f64());
-    let started_at = unix(started_at);
-    let expires_at = certificates.and_then(|it| unix(it.expires_at()));
+
+    let started_at = unix_seconds(started_at);
+    let expires_at = certificates.and_then(|certificates| unix_seconds(certificates.expires_at()));
     let open_files = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
     let max_files = getrlimit(Resource::Nofile).current.map(|limit| limit as f64);
     for (name, help, value) in [
@@ -33,22 +33,29 @@ pub(super) fn samples(started_at: SystemTime, certificates: Option<&Certificates
         ("process_max_fds", "The limit of open file descriptors.", max_files),
         ("synod_certificate_expiry_timestamp_seconds", "When the certificate expires.", expires_at),
     ] {
-        for value in value {
+        if let Some(value) = value {
             samples.gauge(name, help, &[], value);
         }
     }
     samples
 }
 
+fn unix_seconds(time: SystemTime) -> Option<f64> {
+    Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64())
+}
+
 fn cpu_seconds() -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // `utime` and `stime` are the 12th and 13th field after the name, which may contain spaces.
-    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-    Some(times.map(str::parse::<f64>).sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let times = after_name.split_whitespace().skip(11).take(2);
+    let ticks = times.map(str::parse::<f64>).sum::<Result<f64, _>>().ok()?;
+    Some(ticks / TICKS_PER_SECOND)
 }
 
 fn resident_bytes() -> Option<f64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.split_once("VmRSS:")?.1.split_whitespace().next()?;
+    let (_, after_label) = status.split_once("VmRSS:")?;
+    let kib = after_label.split_whitespace().next()?;
     Some(kib.parse::<f64>().ok()? * 1024.0)
 }

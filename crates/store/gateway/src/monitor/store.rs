@@ -55,9 +55,14 @@ impl StoreMonitor {
 
     /// Returns the monitor of a process that runs no node, and reaches its cluster at `addrs`.
     pub fn of_gateway(network: Arc<dyn Network>, addrs: Vec<Addr>) -> Self {
-        let started_at = SystemTime::now();
-        let round_trips = Mutex::default();
-        Self { network, addrs, node: None, certificates: None, started_at, round_trips }
+        Self {
+            network,
+            addrs,
+            node: None,
+            certificates: None,
+            started_at: SystemTime::now(),
+            round_trips: Mutex::default(),
+        }
     }
 
     /// Adds the expiry of `certificates` to the metrics.
@@ -76,7 +81,10 @@ impl Monitor for StoreMonitor {
         Box::pin(async {
             // Without a node the process has no log, and its answer shows that it runs.
             let Some(node) = &self.node else { return Vec::new() };
-            self.probe(node).await.map_or_else(|cause| vec![cause], |probe| probe.faults())
+            match self.probe(node).await {
+                Ok(probe) => probe.faults(),
+                Err(cause) => vec![cause],
+            }
         })
     }
 
