@@ -26,7 +26,10 @@ fn gateway(cluster: &Cluster, users: Users) -> Served {
 /// Returns the value of the series whose name and labels end with `suffix`.
 async fn metric(http: &mut Http, suffix: &str) -> usize {
     let text = String::from_utf8(http.call("GET /metrics", "").await.body).unwrap();
-    let value = |line: &str| line.split_once(&format!("{suffix} "))?.1.parse::<f64>().ok();
+    let value = |line: &str| {
+        let (_, value) = line.split_once(&format!("{suffix} "))?;
+        value.parse::<f64>().ok()
+    };
     text.lines().find_map(value).expect(&text) as usize
 }
 

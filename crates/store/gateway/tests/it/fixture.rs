@@ -103,7 +103,7 @@ impl Cluster {
         limits: gateway::CurrentLimits,
     ) -> Served {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [redis, http] = listeners.each_ref().map(|it| it.local_addr().unwrap());
+        let [redis, http] = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
         let [redis_listener, http_listener] = listeners.map(Some);
         let config = gateway::Config {
             redis: redis_listener,

@@ -99,7 +99,10 @@ async fn pages(http: &mut Http, path: &str) -> Vec<Vec<Value>> {
 }
 
 fn keys(pages: &[Vec<Value>]) -> Value {
-    pages.iter().map(|page| page.iter().map(|it| it["key"].clone()).collect::<Value>()).collect()
+    pages
+        .iter()
+        .map(|page| page.iter().map(|entry| entry["key"].clone()).collect::<Value>())
+        .collect()
 }
 
 #[tokio::test]

@@ -32,8 +32,9 @@ async fn check(redis: &mut Redis, script: &str) {
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (command, expected) = line.rsplit_once(" => ").unwrap();
         let reply = redis.call(command).await;
-        let is_right =
-            expected.strip_suffix("...").map_or(reply == expected, |it| reply.starts_with(it));
+        let is_right = expected
+            .strip_suffix("...")
+            .map_or(reply == expected, |prefix| reply.starts_with(prefix));
         assert!(is_right, "{command}\n expected {expected}\n got      {reply}");
     }
 }

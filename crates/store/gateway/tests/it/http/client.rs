@@ -72,7 +72,9 @@ impl Http {
         while let Some((name, value)) = self.line().await.unwrap().split_once(": ") {
             reply.headers.push((name.to_owned(), value.to_owned()));
         }
-        reply.body.resize(reply.header("content-length").map_or(0, |it| it.parse().unwrap()), 0);
+        reply
+            .body
+            .resize(reply.header("content-length").map_or(0, |length| length.parse().unwrap()), 0);
         self.stream.read_exact(&mut reply.body).await.unwrap();
         reply
     }

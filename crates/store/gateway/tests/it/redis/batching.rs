@@ -27,7 +27,9 @@ async fn pipeline_shares_commits_whatever_its_commands() {
         "multi;incr n;expire n 600;exec",
         "multi;set n 0 ex 600 nx;incr n;pttl n;exec",
     ];
-    repeated.extend(cfg!(feature = "scripts").then_some(INCR_SCRIPT));
+    if cfg!(feature = "scripts") {
+        repeated.push(INCR_SCRIPT);
+    }
     for commands in repeated {
         redis.call("mset n 0 text x").await;
         let before = commits(&cluster).await;

@@ -71,16 +71,19 @@ struct Generator {
 
 impl Generator {
     fn pick<'a>(&mut self, items: impl IntoIterator<Item = &'a str>) -> &'a str {
-        let items = Vec::from_iter(items);
+        let items: Vec<_> = items.into_iter().collect();
         items[self.rng.below(items.len() as u64) as usize]
     }
 
     fn command(&mut self) -> String {
         let forms = if !self.is_in_multi && self.rng.chance(30) { LISTINGS } else { FORMS };
-        let choices: Vec<_> =
-            self.pick(forms.lines()).split(' ').map(|it| self.pick(it.split('|'))).collect();
-        let words = choices.into_iter().flat_map(|it| it.split('=')).filter(|it| !it.is_empty());
-        let mut words: Vec<_> = words.map(|word| self.fill(word)).collect();
+        let form = self.pick(forms.lines());
+        let choices: Vec<_> = form.split(' ').map(|choice| self.pick(choice.split('|'))).collect();
+        let words = choices.into_iter().flat_map(|choice| choice.split('='));
+        let mut words: Vec<_> =
+            words.filter(|word| !word.is_empty()).map(|word| self.fill(word)).collect();
+
+        // The commands that no arm exempts sometimes get a wrong, a missing or an extra argument.
         match words[0].as_str() {
             "multi" => self.is_in_multi = true,
             "exec" | "discard" => self.is_in_multi = false,
@@ -91,7 +94,9 @@ impl Generator {
                 let at = self.rng.range(2, words.len() as u64) as usize;
                 words[at] = self.pick(JUNK).into();
             }
-            _ if words.len() > 1 && self.rng.chance(500) => drop(words.pop()),
+            _ if words.len() > 1 && self.rng.chance(500) => {
+                words.pop();
+            }
             _ => words.push("x".into()),
         }
         words.join(" ")
@@ -127,7 +132,7 @@ fn agree(command: &str, has_times: bool, replies: [&str; 2], slack: Duration) ->
         theirs.sort_unstable();
     }
     let time = |item: &str| {
-        item.strip_prefix(':')?.parse::<u64>().ok().filter(|it| has_times && *it > 500)
+        item.strip_prefix(':')?.parse::<u64>().ok().filter(|number| has_times && *number > 500)
     };
     let slack = if command.starts_with('p') || command == "exec" {
         slack.as_millis() as u64
@@ -146,6 +151,7 @@ async fn run_seed(seed: u64, keys: Vec<String>, addrs: [SocketAddr; 2]) {
     for redis in [&mut ours, &mut theirs] {
         redis.pipeline(&[&format!("hello {}", 2 + seed % 2), "flushall"]).await;
     }
+
     let mut history = Vec::new();
     let mut slowest = Duration::ZERO;
     let mut has_times = false;
@@ -153,9 +159,12 @@ async fn run_seed(seed: u64, keys: Vec<String>, addrs: [SocketAddr; 2]) {
         let count = if generator.rng.chance(700) { 1 } else { generator.rng.range(2, 20) };
         let commands = (0..count).map(|_| generator.command()).collect::<Vec<_>>();
         let sent_at = Instant::now();
-        let replies = tokio::join!(ours.pipeline(&commands), theirs.pipeline(&commands));
+        let (our_replies, their_replies) =
+            tokio::join!(ours.pipeline(&commands), theirs.pipeline(&commands));
         slowest = slowest.max(sent_at.elapsed());
-        for (command, (ours, theirs)) in commands.iter().zip(replies.0.iter().zip(&replies.1)) {
+
+        for (command, (ours, theirs)) in commands.iter().zip(our_replies.iter().zip(&their_replies))
+        {
             has_times |= command.contains("ttl ") || command.contains("expiretime ");
             history.push(format!("{command} => {ours}"));
             let recent = || history[history.len().saturating_sub(40)..].join("\n");
@@ -188,18 +197,21 @@ struct RedisServer(Child);
 
 impl Drop for RedisServer {
     fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
 #[test]
 fn replies_equal_those_of_redis_server() {
     let version = Command::new("redis-server").arg("--version").output();
-    if !version.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("v=7.0."))
+    if !version.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("v=7.0."))
         || cfg!(not(feature = "scripts"))
     {
-        return simulator::report_skipped("`redis-server` 7.0 is not installed");
+        simulator::report_skipped("`redis-server` 7.0 is not installed");
+        return;
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (cluster, served, _) = runtime.block_on(start());
     // Redis takes port 0 for no port.
@@ -216,6 +228,7 @@ fn replies_equal_those_of_redis_server() {
         }
         keys_in_own_shards(&cluster).await
     });
+
     simulator::seeds(4, |seed| {
         runtime.block_on(run_seed(seed, keys.clone(), [served.redis, addr]));
     });

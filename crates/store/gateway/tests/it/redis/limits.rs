@@ -99,7 +99,8 @@ fn damaged_requests_never_stop_the_server() {
             for piece in bytes.chunks(1 + rng.below(40) as usize) {
                 let _ = redis.0.write_all(piece).await;
             }
-            let _ = (redis.0.shutdown().await, redis.0.read_to_end(&mut Vec::new()).await);
+            let _ = redis.0.shutdown().await;
+            let _ = redis.0.read_to_end(&mut Vec::new()).await;
             assert_eq!(other.call("ping").await, "+PONG");
         });
     });

@@ -11,20 +11,35 @@ use crate::{
     redis_client::Redis,
 };
 
-/// Starts a gateway with one user, `app`, and returns its password.
-async fn start(role: Role, prefixes: &[&str], scripts: bool) -> (Cluster, Served, String) {
+/// A gateway with one user, `app`.
+struct WithUser {
+    cluster: Cluster,
+    served: Served,
+    password: String,
+}
+
+/// Returns the permissions of a user who has `role` for all keys, and may run no scripts.
+fn without_scripts(role: Role) -> Permissions {
+    Permissions { role, prefixes: Vec::new(), scripts: false }
+}
+
+/// Returns the permissions of a user who has `role` under `prefixes`, and may run scripts.
+fn with_scripts(role: Role, prefixes: &[&str]) -> Permissions {
+    let prefixes = prefixes.iter().map(|prefix| prefix.to_string()).collect();
+    Permissions { role, prefixes, scripts: true }
+}
+
+async fn start(permissions: Permissions) -> WithUser {
     let cluster = Cluster::start().await;
     let path = cluster.dir.path().join("users");
-    let prefixes = prefixes.iter().map(|it| it.to_string());
-    let permissions = Permissions { role, prefixes: prefixes.collect(), scripts };
     let password = save_user(&path, "app", permissions);
     let served = cluster.gateway(Users::load(&path).unwrap());
-    (cluster, served, password)
+    WithUser { cluster, served, password }
 }
 
 #[tokio::test]
 async fn client_must_log_in_and_has_five_attempts() {
-    let (_cluster, served, password) = start(Role::Read, &[], false).await;
+    let WithUser { cluster: _cluster, served, password } = start(without_scripts(Role::Read)).await;
     let mut redis = Redis::connect(served.redis).await;
     check(
         &mut redis,
@@ -74,22 +89,25 @@ async fn users_file_of_0_1_is_read() {
 
 #[tokio::test]
 async fn user_stays_within_its_prefixes() {
-    let (cluster, served, password) = start(Role::Admin, &["app:1", "zone:", "app:"], true).await;
+    let permissions = with_scripts(Role::Admin, &["app:1", "zone:", "app:"]);
+    let WithUser { cluster, served, password } = start(permissions).await;
     for key in ["secret", "secret2"] {
         cluster.client.put(key, "1").await.unwrap();
     }
     let mut redis = Redis::connect(served.redis).await;
     check(&mut redis, &format!("auth app {password} => +OK\n set app:1 1 => +OK")).await;
+
     let mut lines =
         vec!["get secret", "mget app:1 secret", "mset app:1 1 secret 2", "watch secret"];
     lines.extend(["rename app:1 secret", "copy secret app:2", "del app:1 secret"]);
-    lines.extend(
-        cfg!(feature = "scripts").then_some("eval \"return redis.call('get', 'secret')\" 0"),
-    );
+    if cfg!(feature = "scripts") {
+        lines.push("eval \"return redis.call('get', 'secret')\" 0");
+    }
     for (line, reply) in lines.iter().zip(redis.pipeline(&lines).await) {
         let cause = "-NOPERM this user has no permissions to access 'secret', which is outside";
         assert!(reply.starts_with(cause), "{line}: {reply}");
     }
+
     check(
         &mut redis,
         "
@@ -105,7 +123,7 @@ async fn user_stays_within_its_prefixes() {
 
 #[tokio::test]
 async fn removed_user_loses_its_open_connection() {
-    let (cluster, served, password) = start(Role::Write, &[], false).await;
+    let WithUser { cluster, served, password } = start(without_scripts(Role::Write)).await;
     let mut redis = Redis::connect(served.redis).await;
     check(&mut redis, &format!("auth app {password} => +OK\n flushall => -NOPERM ...")).await;
     fs::write(cluster.dir.path().join("users"), "").unwrap();
@@ -120,7 +138,7 @@ async fn removed_user_loses_its_open_connection() {
 
 #[tokio::test]
 async fn client_that_does_not_log_in_gets_few_replies() {
-    let (_cluster, served, _) = start(Role::Read, &[], false).await;
+    let WithUser { cluster: _cluster, served, .. } = start(without_scripts(Role::Read)).await;
     let mut redis = Redis::connect(served.redis).await;
     redis.send(&b"a\n".repeat(1000)).await;
     for _ in 0..32 {
@@ -132,7 +150,8 @@ async fn client_that_does_not_log_in_gets_few_replies() {
 
 #[tokio::test]
 async fn exec_needs_the_permissions_that_the_user_has_then() {
-    let (cluster, served, password) = start(Role::Write, &["kept", "lost"], true).await;
+    let permissions = with_scripts(Role::Write, &["kept", "lost"]);
+    let WithUser { cluster, served, password } = start(permissions).await;
     let login = &*format!("auth app {password}");
     let mut waiting = Vec::new();
     for lines in [
@@ -146,6 +165,7 @@ async fn exec_needs_the_permissions_that_the_user_has_then() {
         assert!(replies.iter().all(|reply| reply.starts_with('+')), "{replies:?}");
         waiting.push(redis);
     }
+
     let path = cluster.dir.path().join("users");
     let text = fs::read_to_string(&path).unwrap();
     let text = text.replace("write", "read").replace("lost", "other").replace("true", "false");
@@ -157,6 +177,7 @@ async fn exec_needs_the_permissions_that_the_user_has_then() {
         }
     };
     within_timeout(refusal).await;
+
     for mut redis in waiting {
         check(&mut redis, "exec => -EXECABORT Transaction discarded because of: NOPERM ...").await;
     }
