@@ -131,7 +131,7 @@ impl Run {
 }
 
 fn report(store: &str, checks: Vec<Check>) {
-    for (name, property, result) in checks {
+    for Check { name, property, result } in checks {
         if let Err(error) = result {
             panic!("{name}: in the {store}, it does not hold that {property}: {error}");
         }

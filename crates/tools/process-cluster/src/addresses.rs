@@ -19,6 +19,7 @@ pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> io::Result<NodeAd
     let [.., high, low] = std::process::id().to_be_bytes();
     // The last byte avoids .0, .1 and .255.
     let host = Ipv4Addr::new(127, high, low, 2 + CALLS.fetch_add(1, Ordering::Relaxed) % 250);
+
     // Keep all listeners open until the end, so that no port is returned twice.
     let mut listeners = Vec::new();
     let mut addresses = BTreeMap::new();

@@ -56,14 +56,20 @@ struct SharedState {
     /// The first incorrect total that an audit found.
     wrong_sum: Cell<Option<i64>>,
     history: RefCell<Vec<Operation>>,
-    /// Transactions with an unknown outcome; a list transaction has its index in `history`.
-    in_doubt: RefCell<Vec<(TxnHandle, Option<usize>)>>,
+    in_doubt: RefCell<Vec<InDoubt>>,
+}
+
+/// A transaction with an unknown outcome.
+struct InDoubt {
+    handle: TxnHandle,
+    /// The index of a list transaction in the history. `None` for a transfer.
+    history_index: Option<usize>,
 }
 
 impl SharedState {
     /// Looks up every unknown outcome, and waits until no transaction is prepared.
     async fn resolve_in_doubt(&self, client: &Client) -> Result<(), Error> {
-        for (handle, index) in self.in_doubt.take() {
+        for InDoubt { handle, history_index } in self.in_doubt.take() {
             let is_committed = match client.resolve(&handle).await {
                 Ok(Some(GlobalTxnStatus::Committed)) => true,
                 Ok(Some(GlobalTxnStatus::Aborted)) => false,
@@ -71,11 +77,13 @@ impl SharedState {
                 Ok(Some(GlobalTxnStatus::Forgotten) | None) => continue,
                 other => return Err(check_failed(format!("cannot resolve {handle}: {other:?}"))),
             };
-            match index {
-                Some(index) => record_resolved(&mut self.history.borrow_mut()[index], is_committed),
-                None => self.transfers.update(|count| count + u64::from(is_committed)),
+            if let Some(index) = history_index {
+                record_resolved(&mut self.history.borrow_mut()[index], is_committed);
+            } else if is_committed {
+                self.transfers.update(|count| count + 1);
             }
         }
+
         let poll = async || has_no_prepared_txns(client).await.then_some(());
         wait_for("prepared transactions to end", poll).await
     }
@@ -106,6 +114,17 @@ fn record_resolved(operation: &mut Operation, is_committed: bool) {
     operation.return_time = Some(u64::MAX);
 }
 
+/// What a bank workload has done.
+#[derive(Clone, Copy, Debug)]
+pub struct BankCounts {
+    /// The number of committed transfers.
+    pub transfers: u64,
+    /// The number of acknowledged transfers that were interactive transactions.
+    pub interactive_transfers: u64,
+    /// The number of audits that have read all accounts.
+    pub audits: u64,
+}
+
 /// A running bank workload.
 pub struct Bank {
     accounts: u64,
@@ -128,6 +147,16 @@ fn long_timeout_client(connections: &Connections, seed: u64) -> Client {
     Client::new(connections.clone(), seed).with_timeout(TIMEOUT)
 }
 
+async fn create_accounts(client: &Client, accounts: u64) -> Result<(), Error> {
+    let balance = Bytes::from(INITIAL_BALANCE.to_string());
+    let numbers: Vec<u64> = (0..accounts).collect();
+    for chunk in numbers.chunks(ACCOUNTS_PER_SETUP_TXN) {
+        let ops = chunk.iter().map(|number| (account_key(*number), Op::Put(balance.clone())));
+        client.txn(MiniTransaction { compares: Vec::new(), ops: ops.collect() }).await?;
+    }
+    Ok(())
+}
+
 impl Bank {
     /// Creates the accounts, then starts the workers and the auditor in the current `LocalSet`.
     pub async fn start(
@@ -138,18 +167,8 @@ impl Bank {
         workers: u64,
     ) -> Result<Self, Error> {
         let client = long_timeout_client(connections, seed ^ 0xBA4C);
-        let numbers: Vec<u64> = (0..accounts).collect();
-        for chunk in numbers.chunks(ACCOUNTS_PER_SETUP_TXN) {
-            let create = |number: &u64| {
-                (account_key(*number), Op::Put(Bytes::from(INITIAL_BALANCE.to_string())))
-            };
-            client
-                .txn(MiniTransaction {
-                    compares: Vec::new(),
-                    ops: chunk.iter().map(create).collect(),
-                })
-                .await?;
-        }
+        create_accounts(&client, accounts).await?;
+
         let shared = Rc::new(SharedState::default());
         let mut tasks = JoinSet::new();
         for number in 0..workers {
@@ -164,6 +183,7 @@ impl Bank {
             };
             tasks.spawn_local(worker.run());
         }
+
         let auditor = Client::new(connections.clone(), seed ^ 0xA0D1);
         tasks.spawn_local(run_auditor(auditor, accounts, Rc::clone(&shared)));
         Ok(Self { accounts, connections: connections.clone(), seed, shared, tasks })
@@ -176,30 +196,28 @@ impl Bank {
         let store = client.shardkv();
         let id = store.open_request().await?.id();
         let map = store.latest_map().await?;
+
         let from = account_key(0);
         let to =
             (1..self.accounts).map(account_key).find(|to| map.shard_of(to) != map.shard_of(&from));
         let to = to.ok_or_else(|| check_failed("all accounts are in one shard"))?;
         let mut participants = vec![map.shard_of(&from), map.shard_of(&to)];
         participants.sort();
+
         for (key, delta) in [(from, -1), (to, 1)] {
             let shard = map.shard_of(&key);
-            let body =
-                MiniTransaction::single(key, Op::Add { delta, min: i64::MIN, max: i64::MAX });
-            // This client has no older unfinished transaction.
-            let first_incomplete = id.seq;
-            let start = client.txn_start().timestamp.into();
-            let participants = participants.clone();
             let prepare = Command::Prepare {
                 leader_time: None,
                 id,
-                first_incomplete,
-                body,
-                participants,
-                start,
+                // This client has no older unfinished transaction.
+                first_incomplete: id.seq,
+                body: MiniTransaction::single(key, Op::Add { delta, min: i64::MIN, max: i64::MAX }),
+                participants: participants.clone(),
+                start: client.txn_start().timestamp.into(),
             };
             client.request(ShardRequest::Command(vec![shard], prepare)).await?;
         }
+
         let started = Instant::now();
         long_timeout_client(&self.connections, self.seed ^ 0x100C)
             .shardkv()
@@ -208,10 +226,12 @@ impl Bank {
         Ok(started.elapsed())
     }
 
-    /// Returns the counts of committed transfers, interactive transfers among them, and audits.
-    pub(crate) fn counts(&self) -> [u64; 3] {
-        [&self.shared.transfers, &self.shared.interactive_transfers, &self.shared.audits]
-            .map(Cell::get)
+    pub(crate) fn counts(&self) -> BankCounts {
+        BankCounts {
+            transfers: self.shared.transfers.get(),
+            interactive_transfers: self.shared.interactive_transfers.get(),
+            audits: self.shared.audits.get(),
+        }
     }
 
     /// Stops the workers and the auditor, and checks their results.
@@ -219,6 +239,7 @@ impl Bank {
         let shared = &self.shared;
         shared.is_stopped.set(true);
         std::mem::take(&mut self.tasks).join_all().await;
+
         let client = long_timeout_client(&self.connections, self.seed ^ 0xC105E);
         let audits_under_load = shared.audits.get();
         let last_audit = shared.audit(&client, self.accounts).await;
@@ -227,6 +248,7 @@ impl Bank {
             None if audits_under_load == 0 => Err(check_failed("no audit succeeded under load")),
             None => last_audit,
         };
+
         let resolved = shared.resolve_in_doubt(&client).await;
         let serializable = match check_serializable(&shared.history.borrow()) {
             TxnVerdict::Ok(0) => Err(check_failed("no list transaction completed")),
@@ -234,10 +256,15 @@ impl Bank {
             TxnVerdict::Incomplete(_) => Err(check_failed("some transactions cannot be checked")),
             TxnVerdict::Illegal(violation) => Err(check_failed(violation)),
         };
+
         vec![
-            ("conserved", "every audit found the correct total", conserved),
-            ("serializable", "the transactions have a valid serial order", serializable),
-            ("settled", "no transaction is left prepared, and nothing is locked", resolved),
+            Check::new("conserved", "every audit found the correct total", conserved),
+            Check::new("serializable", "the transactions have a valid serial order", serializable),
+            Check::new(
+                "settled",
+                "no transaction is left prepared, and nothing is locked",
+                resolved,
+            ),
         ]
     }
 }
@@ -292,11 +319,12 @@ impl TxnWorker {
         let to = self.rng.below(self.accounts);
         let amount = 1 + self.rng.below(MAX_TRANSFER_AMOUNT) as i64;
         let changes = [(account_key(from), -amount), (account_key(to), amount)];
+
         let result = if self.rng.chance(INTERACTIVE_PER_MILLE) {
             let result = self.client.run(|txn| interactive_transfer(txn, &changes)).await;
-            self.shared
-                .interactive_transfers
-                .update(|count| count + u64::from(matches!(result, Ok(true))));
+            if matches!(result, Ok(true)) {
+                self.shared.interactive_transfers.update(|count| count + 1);
+            }
             result
         } else {
             let ops = changes.map(|(key, delta)| (key, Op::Add { delta, min: 0, max: i64::MAX }));
@@ -305,56 +333,36 @@ impl TxnWorker {
                 .await
                 .map(|_| true)
         };
+
         match result {
-            Ok(is_paid) => self.shared.transfers.update(|count| count + u64::from(is_paid)),
+            Ok(true) => self.shared.transfers.update(|count| count + 1),
             Err(txn2pc::Error::OutcomeUnknown(handle)) => {
-                self.shared.in_doubt.borrow_mut().push((handle, None));
+                self.shared.in_doubt.borrow_mut().push(InDoubt { handle, history_index: None });
             }
             // Not applied: the balance was too low, or the store was unreachable.
-            Err(_) => {}
+            Ok(false) | Err(_) => {}
         }
     }
 
     /// Reads and appends to random lists in one transaction, and records the result.
     async fn run_list_txn(&mut self) {
         self.list_txns += 1;
-        let oldest_list = self.shared.history.borrow().len() as u64 / TXNS_PER_NEW_LIST;
-        let steps = (0..1 + self.rng.below(MAX_LIST_TXN_STEPS)).map(|index| {
-            let key = format!("ledger/{}", oldest_list + self.rng.below(LISTS)).into_bytes();
-            if self.rng.chance(LIST_READS_PER_MILLE) {
-                TxnStep { kind: StepKind::Read, key, value: json!([]) }
-            } else {
-                let item = format!("{}.{}.{index}", self.number, self.list_txns);
-                TxnStep { kind: StepKind::Append, key, value: json!(item) }
-            }
-        });
-        let mut steps: Vec<TxnStep> = steps.collect();
-        let op = |step: &TxnStep| {
-            let key = Bytes::copy_from_slice(&step.key);
-            match &step.value {
-                Value::String(item) => (key, Op::Append(Bytes::from(format!("{item};")))),
-                _ => (key, Op::Get),
-            }
-        };
-        let body = MiniTransaction { compares: Vec::new(), ops: steps.iter().map(op).collect() };
+        let mut steps = self.random_list_steps();
+        let body = MiniTransaction { compares: Vec::new(), ops: steps.iter().map(to_op).collect() };
+
         let invoked_at = self.recorder.now();
         let outcome = self.client.txn(body).await;
         let now = self.recorder.now();
         if let Ok(results) = &outcome {
-            for (step, result) in steps.iter_mut().zip(results) {
-                if let OpResult::Read(read) = result {
-                    step.value = parse_list(read);
-                }
-            }
-            let mut results = results.iter();
-            steps.retain(|_| results.next() != Some(&OpResult::Discarded));
+            fill_in_reads(&mut steps, results);
         }
+
         let operation = self.recorder.new_txn(invoked_at, steps);
         let operation = match outcome {
             Ok(_) => operation.completed(now, history_checker::ReturnValue::Done),
             Err(txn2pc::Error::OutcomeUnknown(handle)) => {
-                let index = self.shared.history.borrow().len();
-                self.shared.in_doubt.borrow_mut().push((handle, Some(index)));
+                let history_index = Some(self.shared.history.borrow().len());
+                self.shared.in_doubt.borrow_mut().push(InDoubt { handle, history_index });
                 operation
             }
             Err(txn2pc::Error::Forgotten(_)) => operation,
@@ -363,6 +371,45 @@ impl TxnWorker {
         self.recorder.record(operation.clone());
         self.shared.history.borrow_mut().push(operation);
     }
+
+    fn random_list_steps(&mut self) -> Vec<TxnStep> {
+        let oldest_list = self.shared.history.borrow().len() as u64 / TXNS_PER_NEW_LIST;
+        let count = 1 + self.rng.below(MAX_LIST_TXN_STEPS);
+
+        let mut steps = Vec::new();
+        for index in 0..count {
+            let key = format!("ledger/{}", oldest_list + self.rng.below(LISTS)).into_bytes();
+            if self.rng.chance(LIST_READS_PER_MILLE) {
+                steps.push(TxnStep { kind: StepKind::Read, key, value: json!([]) });
+            } else {
+                let item = format!("{}.{}.{index}", self.number, self.list_txns);
+                steps.push(TxnStep { kind: StepKind::Append, key, value: json!(item) });
+            }
+        }
+        steps
+    }
+}
+
+/// Returns the key and the operation that execute a step of a list transaction.
+fn to_op(step: &TxnStep) -> (Bytes, Op) {
+    let key = Bytes::copy_from_slice(&step.key);
+    match &step.value {
+        Value::String(item) => (key, Op::Append(Bytes::from(format!("{item};")))),
+        _ => (key, Op::Get),
+    }
+}
+
+/// Gives each read in `steps` the list that it has returned, and removes the steps whose result was
+/// discarded.
+fn fill_in_reads(steps: &mut Vec<TxnStep>, results: &[OpResult]) {
+    for (step, result) in steps.iter_mut().zip(results) {
+        if let OpResult::Read(read) = result {
+            step.value = parse_list(read);
+        }
+    }
+
+    let mut results = results.iter();
+    steps.retain(|_| results.next() != Some(&OpResult::Discarded));
 }
 
 /// Transfers money interactively: reads the payer optimistically and the payee under a lock.
@@ -373,17 +420,18 @@ async fn interactive_transfer(
 ) -> Result<bool, txn2pc::Error> {
     let [(from, debit), (to, credit)] = changes;
     let remaining = parse_balance(txn.get(from.clone()).await?.as_deref()) + debit;
-    if remaining >= 0 {
-        txn.put(from.clone(), Bytes::from(remaining.to_string()));
-        let balance = parse_balance(txn.get_for_update(to.clone()).await?.as_deref()) + credit;
-        txn.put(to.clone(), Bytes::from(balance.to_string()));
+    if remaining < 0 {
+        return Ok(false);
     }
-    Ok(remaining >= 0)
+    txn.put(from.clone(), Bytes::from(remaining.to_string()));
+
+    let balance = parse_balance(txn.get_for_update(to.clone()).await?.as_deref()) + credit;
+    txn.put(to.clone(), Bytes::from(balance.to_string()));
+    Ok(true)
 }
 
 /// Parses a value such as `a;b;` into a JSON array.
 fn parse_list(read: &ReadResult) -> Value {
-    let text = read.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
-    let text = text.unwrap_or_default();
+    let text = String::from_utf8_lossy(read.value.as_deref().unwrap_or_default());
     Value::Array(text.split_terminator(';').map(|item| json!(item)).collect())
 }

@@ -24,7 +24,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for a status request to a node that may be unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The range of the delay between two polls. It grows with the time waited.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// An arbitrary seed for the client that reconfigures the store.
 const MASTER_CLIENT_SEED: u64 = 0x5A4D;
 
@@ -34,7 +35,7 @@ pub async fn wait_for<T>(
     mut poll: impl AsyncFnMut() -> Option<T>,
 ) -> Result<T, Error> {
     let started = Instant::now();
-    let delay = || (started.elapsed() / 16).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1);
+    let delay = || (started.elapsed() / 16).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     let polling = async {
         loop {
             match poll().await {
@@ -75,28 +76,39 @@ pub async fn start(
 ) -> Result<String, Error> {
     nodes.start_all()?;
     wait_until_up(nodes).await?;
+
     if nodes.topology == Topology::Locks {
         return Ok("a lock service".to_owned());
     }
     if let Topology::Start(_) = nodes.topology {
-        // The groups form one after another, and each has its own time limit.
-        for count in 2..=groups as usize {
-            observe(nodes, "a new group", |view| view.registry.sets.len() >= count).await?;
-        }
-        let Overview { registry, shards, .. } =
-            settle(nodes, "the store to serve", |_| true).await?;
-        if let (2.., Connections::Shard(store), Some(shards)) = (groups, connect(nodes, 0), shards)
-        {
-            wait_until_installed(store.shardkv(), shards.latest).await?;
-        }
-        let first = node_names(registry.nodes_of(FIRST_SET));
-        return Ok(format!("group 1, the shardmaster and the locks run on {first}"));
+        return wait_until_formed(nodes, groups).await;
     }
+
     let seed = 0;
     let connections = connect(nodes, seed);
     let members = (1..=groups).map(Gid).map(|gid| (gid, nodes.members(gid))).collect();
     // A group is founded only by all of its nodes, so after an exit there is nothing to wait for.
     unless_node_exits(nodes, Box::pin(set_up(&connections, members, shards))).await
+}
+
+/// Waits until the nodes of `synod start` have formed this many `groups`, each with its shards.
+async fn wait_until_formed(nodes: &mut Processes, groups: u32) -> Result<String, Error> {
+    // The groups form one after another, and each has its own time limit.
+    for count in 2..=groups as usize {
+        observe(nodes, "a new group", |view| view.registry.sets.len() >= count).await?;
+    }
+    let Overview { registry, shards, .. } = settle(nodes, "the store to serve", |_| true).await?;
+
+    let seed = 0;
+    if let Connections::Shard(store) = connect(nodes, seed)
+        && let Some(shards) = shards
+        && groups > 1
+    {
+        wait_until_installed(store.shardkv(), shards.latest).await?;
+    }
+
+    let first = node_names(registry.nodes_of(FIRST_SET));
+    Ok(format!("group 1, the shardmaster and the locks run on {first}"))
 }
 
 /// Waits until a store of `synod serve` is available, and joins `groups` if it is sharded.
@@ -114,6 +126,7 @@ async fn set_up(
                 let change = Change::SetSharding(shardmaster::Scheme::HashTag, shards);
                 master_client(store).change(change).await?;
             }
+
             let mut joining = BTreeMap::new();
             for (gid, members) in groups {
                 joining.insert(gid, store.identify(gid, members.0, TIMEOUT).await?);
@@ -124,7 +137,10 @@ async fn set_up(
 }
 
 fn check_alive(nodes: &mut Processes) -> Result<(), Error> {
-    nodes.running().into_iter().try_for_each(|node| nodes.check_alive(node))
+    for node in nodes.running() {
+        nodes.check_alive(node)?;
+    }
+    Ok(())
 }
 
 /// Waits for `work`, but fails as soon as a node has exited by itself.
@@ -150,6 +166,7 @@ pub async fn observe(
     let addrs: Vec<_> = nodes.running().into_iter().map(|node| nodes.addr(node).clone()).collect();
     let connect = async { Admin::connect(&network, &addrs, TIMEOUT).await.map_err(check_failed) };
     let mut admin = unless_node_exits(nodes, connect).await?;
+
     let mut last_findings = Vec::new();
     let poll = async || {
         if let Err(error) = check_alive(nodes) {
@@ -160,9 +177,11 @@ pub async fn observe(
         has_happened(&view).then_some(Ok(view))
     };
     let view = wait_for(event, poll).await.map_err(|error| {
-        let causes = last_findings.iter().map(|finding| format!("; {}", finding.text));
-        check_failed(format!("{error}{}", String::from_iter(causes)))
+        let causes: String =
+            last_findings.iter().map(|finding| format!("; {}", finding.text)).collect();
+        check_failed(format!("{error}{causes}"))
     })??;
+
     nodes.follow(view.registry.clone());
     Ok(view)
 }
@@ -231,6 +250,7 @@ pub async fn wait_for_healthy_view(
         if except == Some(primary) || except == Some(backup) {
             return None;
         }
+
         // Both may have died without the view service knowing yet.
         let status = timeout(STATUS_TIMEOUT, store.status(primary)).await.ok()?.ok()?.server;
         let is_current =
@@ -285,29 +305,41 @@ pub async fn wait_until_installed(
 pub async fn check_replicas_equal(connections: &Connections) -> Result<(), Error> {
     let poll = async || match connections {
         Connections::Kv(group) => has_equal_states(group).await,
-        Connections::Pb(store) => {
-            let HealthyView { view, primary, backup } =
-                wait_for_healthy_view(store, None).await.ok()?;
-            let primary_digest = store.digest(primary).await.ok()?;
-            let backup_digest = store.digest(backup).await.ok()?;
-            let is_current = [&primary_digest, &backup_digest]
-                .iter()
-                .all(|digest| digest.view == view && digest.is_complete);
-            (is_current && primary_digest.last == backup_digest.last)
-                .then_some(primary_digest.state == backup_digest.state)
-        }
-        Connections::Shard(store) => {
-            let store = store.shardkv();
-            let map = shard_map(store).await.ok()?;
-            let mut is_equal = has_equal_states(store.master()).await?;
-            for gid in map.groups.keys() {
-                is_equal &= has_equal_states(&store.group(*gid, &map)).await?;
-            }
-            Some(is_equal)
-        }
+        Connections::Pb(store) => has_equal_backup(store).await,
+        Connections::Shard(store) => has_equal_groups(store.shardkv()).await,
     };
     let is_equal = wait_for("all replicas to catch up", poll).await?;
-    if is_equal { Ok(()) } else { Err(check_failed("the same commands led to different states")) }
+    if !is_equal {
+        return Err(check_failed("the same commands led to different states"));
+    }
+    Ok(())
+}
+
+/// Returns whether the backup has the primary's state, or `None` while it lags or the view changes.
+async fn has_equal_backup(store: &pbservice::Connections) -> Option<bool> {
+    let HealthyView { view, primary, backup } = wait_for_healthy_view(store, None).await.ok()?;
+    let primary_digest = store.digest(primary).await.ok()?;
+    let backup_digest = store.digest(backup).await.ok()?;
+
+    let is_current = [&primary_digest, &backup_digest]
+        .iter()
+        .all(|digest| digest.view == view && digest.is_complete);
+    if !is_current || primary_digest.last != backup_digest.last {
+        return None;
+    }
+    Some(primary_digest.state == backup_digest.state)
+}
+
+/// Like [`has_equal_states`], for the shardmaster and each group of a sharded store.
+async fn has_equal_groups(store: &shardkv::Connections) -> Option<bool> {
+    let map = shard_map(store).await.ok()?;
+    let mut is_equal = has_equal_states(store.master()).await?;
+    for gid in map.groups.keys() {
+        if !has_equal_states(&store.group(*gid, &map)).await? {
+            is_equal = false;
+        }
+    }
+    Some(is_equal)
 }
 
 /// Returns whether the replicas' states are equal, or `None` while one lags or is unreachable.
@@ -333,12 +365,14 @@ pub(crate) async fn check_one_owner(store: &shardkv::Connections) -> Result<(), 
         else {
             return Err(check_failed(format!("{gid} did not report its shards")));
         };
+
         for (shard, _) in overview.serving {
             if let Some(other) = owners.insert(shard, *gid) {
                 return Err(check_failed(format!("{shard} is served by {other} and by {gid}")));
             }
         }
     }
+
     match map.shards().find(|(shard, _)| !owners.contains_key(shard)) {
         Some((shard, _)) => Err(check_failed(format!("no group serves {shard}"))),
         None => Ok(()),

@@ -34,7 +34,7 @@ mod verdict;
 mod workload;
 
 pub use addresses::free_addresses;
-pub use bank::Bank;
+pub use bank::{Bank, BankCounts};
 pub use error::{Error, ErrorKind, check_failed};
 pub use measure::{Latencies, measure};
 pub use net::NodeAddrs;

@@ -44,9 +44,12 @@ impl Latencies {
         let buckets = self.0.chunk_by(|previous, next| bucket(previous) == bucket(next));
         let histogram: Vec<_> =
             buckets.map(|samples| [bucket(&samples[0]), samples.len() as u64]).collect();
-        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|quantile| self.quantile_ms(quantile));
         json!({
-            "ops": self.0.len(), "p50_ms": p50, "p90_ms": p90, "p99_ms": p99, "max_ms": max,
+            "ops": self.0.len(),
+            "p50_ms": self.quantile_ms(0.5),
+            "p90_ms": self.quantile_ms(0.9),
+            "p99_ms": self.quantile_ms(0.99),
+            "max_ms": self.quantile_ms(1.0),
             "histogram_us": histogram,
         })
     }
@@ -59,6 +62,21 @@ struct Samples {
     /// The number of errors that left the outcome unknown.
     unknown: u64,
     first_error: Option<String>,
+}
+
+impl Samples {
+    fn add(&mut self, result: Result<&'static str, Error>, latency: Duration) {
+        match result {
+            Ok(kind) => self.by_kind.entry(kind).or_default().push(latency),
+            Err(error) => {
+                self.errors += 1;
+                if error.kind == ErrorKind::OutcomeUnknown {
+                    self.unknown += 1;
+                }
+                self.first_error.get_or_insert(error.message);
+            }
+        }
+    }
 }
 
 /// Runs the clients for `warmup`, then measures their throughput and latency for `duration`.
@@ -82,29 +100,25 @@ pub async fn measure(
             while now < end {
                 let result = request().await;
                 let sent_at = std::mem::replace(&mut now, Instant::now());
-                let mut samples = samples.borrow_mut();
-                match result {
-                    Ok(kind) => samples.by_kind.entry(kind).or_default().push(now - sent_at),
-                    Err(error) => {
-                        samples.errors += 1;
-                        samples.unknown += u64::from(error.kind == ErrorKind::OutcomeUnknown);
-                        samples.first_error.get_or_insert(error.message);
-                    }
-                }
+                samples.borrow_mut().add(result, now - sent_at);
             }
         });
     }
+
     if !warmup.is_zero() {
         tokio::time::sleep(warmup).await;
         samples.borrow_mut().by_kind.clear();
     }
-    let cpu = || [servers, &[std::process::id()]].map(cpu_micros);
+
+    let client = [std::process::id()];
     let started = Instant::now();
-    let [server_before, client_before] = cpu();
+    let server_before = cpu_micros(servers);
+    let client_before = cpu_micros(&client);
     tokio::time::sleep(duration).await;
     let completed: usize = samples.borrow().by_kind.values().map(Vec::len).sum();
     let seconds = started.elapsed().as_secs_f64();
-    let [server_after, client_after] = cpu();
+    let server_after = cpu_micros(servers);
+    let client_after = cpu_micros(&client);
     tasks.join_all().await;
 
     let Samples { by_kind, errors, unknown, first_error } = samples.take();
@@ -113,6 +127,7 @@ pub async fn measure(
         let reason = first_error.as_deref().unwrap_or("the run was too short");
         return Err(check_failed(format!("no request succeeded: {reason}")));
     }
+
     let ops = completed as f64;
     let server_us = (server_after - server_before) / ops;
     let client_us = (client_after - client_before) / ops;
@@ -137,7 +152,8 @@ fn cpu_micros(pids: &[u32]) -> f64 {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         // Fields 14 and 15 are user and system time. Count from the end of field 2, the process
         // name in parentheses, because it may contain spaces.
-        let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+        let (_, after_name) = stat.rsplit_once(')')?;
+        let times = after_name.split_whitespace().skip(11).take(2);
         times.map(|ticks| ticks.parse::<f64>().ok()).sum()
     };
     pids.iter().filter_map(ticks).sum::<f64>() * TICK_MICROS

@@ -98,17 +98,20 @@ impl Processes {
                 free_addresses((0..=sets.len() as u16).flat_map(replica_set))
             }
         }?;
-        let program = std::env::current_exe()?;
-        let dir = dir.to_owned();
+
+        let variables = match std::env::var(LOG_VAR) {
+            Ok(filter) => vec![(LOG_VAR, filter)],
+            Err(_) => Vec::new(),
+        };
         Ok(Self {
-            program,
-            dir,
+            program: std::env::current_exe()?,
+            dir: dir.to_owned(),
             topology,
             peers,
             leader_lease: false,
             shard_layer: "datastore",
             down_after: None,
-            variables: std::env::var(LOG_VAR).map(|filter| (LOG_VAR, filter)).into_iter().collect(),
+            variables,
             join: None,
             registry: Registry::default(),
             proxy: None,
@@ -171,12 +174,12 @@ impl Processes {
     pub fn follow(&mut self, registry: Registry) {
         // Of two nodes at one address, the one with the higher id is there now.
         let ids: BTreeMap<_, _> =
-            registry.nodes.iter().map(|(id, it)| (&*it.address, *id)).collect();
+            registry.nodes.iter().map(|(id, node)| (&*node.address, *id)).collect();
         for (old, addr) in self.all_advertised().0.clone() {
             let Some(&new) = ids.get(addr.as_str()) else { continue };
             rename(&mut self.peers.0, old, new);
             rename(&mut self.running, old, new);
-            for proxy in &mut self.proxy {
+            if let Some(proxy) = &mut self.proxy {
                 rename(&mut proxy.addresses.0, old, new);
             }
         }
@@ -224,7 +227,9 @@ impl Processes {
     pub fn members(&self, gid: Gid) -> NodeAddrs {
         match (gid, &self.topology) {
             (Gid::NONE, _) => self.endpoints(),
-            (_, Topology::Start(_)) => self.advertised(&|it| self.registry.set_of(it) == Some(gid)),
+            (_, Topology::Start(_)) => {
+                self.advertised(&|node| self.registry.set_of(node) == Some(gid))
+            }
             _ => self.advertised(&|node| self.groups_of(node).contains(&gid.0)),
         }
     }
@@ -246,20 +251,9 @@ impl Processes {
         let own = if self.proxy.is_some() { format!("--listen {listen}") } else { String::new() };
         let lease = if self.leader_lease { "--leader-lease" } else { "" };
         let replica = format!("--id {id} --peers {peers} {own} {lease}");
+
         match self.topology {
-            Topology::Start(_) => {
-                let founders = self.first_addrs(REPLICAS.into());
-                let mut line = format!("start --join {}", self.join.get_or_insert(founders));
-                // The default ports follow --listen, and could be those of another node.
-                line += " --redis 127.0.0.1:0 --http 127.0.0.1:0";
-                if let Some(proxy) = &self.proxy {
-                    line += &format!(" --advertise {}", proxy.addresses.0[&node]);
-                }
-                if let Some(time) = self.down_after {
-                    line += &format!(" --down-after {}ms", time.as_millis());
-                }
-                format!("{line} --listen {listen} {lease}")
-            }
+            Topology::Start(_) => format!("{} --listen {listen} {lease}", self.start_command(node)),
             Topology::Kv => format!("serve kvpaxos {replica}"),
             Topology::Locks => format!("serve lockmgr {replica}"),
             Topology::PrimaryBackup { .. } if node == SERVICE_NODE => {
@@ -288,27 +282,49 @@ impl Processes {
         }
     }
 
+    /// Returns the beginning of the command of a node of `synod start`.
+    fn start_command(&mut self, node: NodeId) -> String {
+        let founders = self.first_addrs(REPLICAS.into());
+        let mut line = format!("start --join {}", self.join.get_or_insert(founders));
+        // The default ports follow --listen, and could be those of another node.
+        line += " --redis 127.0.0.1:0 --http 127.0.0.1:0";
+        if let Some(proxy) = &self.proxy {
+            line += &format!(" --advertise {}", proxy.addresses.0[&node]);
+        }
+        if let Some(time) = self.down_after {
+            line += &format!(" --down-after {}ms", time.as_millis());
+        }
+        line
+    }
+
     /// Starts a node, and creates its directory the first time. Its output goes to a `.log` file
     /// beside that.
     pub fn start(&mut self, node: NodeId) -> io::Result<()> {
         let data = self.data_dir(node);
         let mut command = Command::new(&self.program);
         command.args(self.arguments(node).split_whitespace());
-        if let Topology::Start(_) = self.topology {
-            command.arg("--data").arg(&data);
-        } else if node == SERVICE_NODE
-            || self.topology != (Topology::PrimaryBackup { durable: false })
-        {
-            command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
+        match self.topology {
+            Topology::Start(_) => {
+                command.arg("--data").arg(&data);
+            }
+            Topology::PrimaryBackup { durable: false } if node != SERVICE_NODE => {}
+            _ => {
+                command.arg("--data").arg(&data);
+                if !data.exists() {
+                    command.arg("--bootstrap");
+                }
+            }
         }
+
         // The settings of this process do not apply to its children.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"SYNOD_") {
                 command.env_remove(name);
             }
         }
-        let log = File::options().create(true).append(true).open(data.with_extension("log"))?;
         command.envs(self.variables.clone()).env(EXIT_WITH_PARENT_VAR, "1").stdin(Stdio::piped());
+
+        let log = File::options().create(true).append(true).open(data.with_extension("log"))?;
         command.stdout(log.try_clone()?).stderr(log);
         self.running.insert(node, command.spawn()?);
         Ok(())
@@ -333,7 +349,7 @@ impl Processes {
         self.kill(node)?;
         std::fs::remove_dir_all(self.data_dir(node))?;
         self.peers.0.remove(&node);
-        for proxy in &mut self.proxy {
+        if let Some(proxy) = &mut self.proxy {
             proxy.addresses.0.remove(&node);
         }
         Ok(())
@@ -341,7 +357,10 @@ impl Processes {
 
     /// Starts every node.
     pub fn start_all(&mut self) -> io::Result<()> {
-        self.peers.0.clone().into_keys().try_for_each(|node| self.start(node))
+        for node in self.peers.0.clone().into_keys() {
+            self.start(node)?;
+        }
+        Ok(())
     }
 
     /// Kills a node with SIGKILL and waits for it to exit.

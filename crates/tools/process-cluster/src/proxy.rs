@@ -46,12 +46,19 @@ pub enum Partition {
 struct Throttle {
     /// In bytes per second.
     bandwidth: NonZeroU64,
-    /// For each node, the end of its queued transmissions, and the total time of all of them.
-    senders: Mutex<BTreeMap<NodeId, (Instant, Duration)>>,
+    senders: Mutex<BTreeMap<NodeId, Transmissions>>,
+}
+
+/// What one node has sent or queued.
+struct Transmissions {
+    /// The end of the last queued transmission.
+    busy_until: Instant,
+    /// The duration of all transmissions, queued or done.
+    total: Duration,
 }
 
 impl Throttle {
-    fn senders(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, Duration)>> {
+    fn senders(&self) -> MutexGuard<'_, BTreeMap<NodeId, Transmissions>> {
         self.senders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -60,10 +67,12 @@ impl Throttle {
         let time = Duration::from_secs_f64(bytes as f64 / self.bandwidth.get() as f64);
         let mut senders = self.senders();
         let now = Instant::now();
-        let (busy_until, total) = senders.entry(sender).or_insert((now, Duration::ZERO));
-        *busy_until = now.max(*busy_until) + time;
-        *total = *total + time;
-        *busy_until
+        let sent = senders
+            .entry(sender)
+            .or_insert(Transmissions { busy_until: now, total: Duration::ZERO });
+        sent.busy_until = now.max(sent.busy_until) + time;
+        sent.total += time;
+        sent.busy_until
     }
 }
 
@@ -86,17 +95,24 @@ impl Proxy {
         let throttle =
             bandwidth.map(|bandwidth| Arc::new(Throttle { bandwidth, senders: Mutex::default() }));
         let (partition, mut changes) = watch::channel(Partition::None);
+
         let mut addresses = nodes.clone();
         let mut tasks = Vec::new();
         for (node, addr) in &mut addresses.0 {
             let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
             listener.set_nonblocking(true)?;
             let target = std::mem::replace(addr, listener.local_addr()?.to_string().into());
-            let throttle = throttle.clone();
-            let partition = changes.clone();
-            let link = Link { caller: None, node: *node, target, delay, throttle, partition };
+            let link = Link {
+                caller: None,
+                node: *node,
+                target,
+                delay,
+                throttle: throttle.clone(),
+                partition: changes.clone(),
+            };
             tasks.push(link.accept(listener));
         }
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::spawn(move || {
             for task in tasks {
@@ -113,7 +129,7 @@ impl Proxy {
         let Some(throttle) = &self.throttle else { return BTreeMap::new() };
         let senders = throttle.senders();
         let now = Instant::now();
-        senders.iter().map(|(node, (until, total))| (*node, *total - (*until - now))).collect()
+        senders.iter().map(|(node, sent)| (*node, sent.total - (sent.busy_until - now))).collect()
     }
 }
 
@@ -133,7 +149,9 @@ impl Link {
         let listener = TcpListener::from_std(listener)?;
         loop {
             match listener.accept().await {
-                Ok((caller, _)) => drop(tokio::spawn(self.clone().relay(caller))),
+                Ok((caller, _)) => {
+                    tokio::spawn(self.clone().relay(caller));
+                }
                 // The caller has given up already, or this process is out of files for now.
                 Err(_) => tokio::time::sleep(MIN_ACCEPT_BACKOFF).await,
             }
@@ -143,6 +161,8 @@ impl Link {
     /// Relays one connection until either side closes it.
     async fn relay(mut self, mut caller: TcpStream) -> Result<(), handshake::HandshakeError> {
         caller.set_nodelay(true)?;
+
+        // The handshake tells the proxy who both ends are.
         let hello = handshake::read_hello(&mut caller).await?;
         let mut node = TcpNetwork.connect(&self.target).await?;
         let info = handshake::client_handshake(&mut node, &hello).await?;
@@ -150,6 +170,7 @@ impl Link {
         self.node = info.node;
         self.wait_while_partitioned().await;
         handshake::write_reply(&mut caller, Ok(info)).await?;
+
         let (mut from_caller, mut to_caller) = caller.split();
         let (mut from_node, mut to_node) = tokio::io::split(node);
         tokio::select! {
@@ -179,6 +200,7 @@ impl Link {
             }
             io::Result::Ok(())
         };
+
         let write = async {
             while let Some((due, bytes)) = in_transit.recv().await {
                 if due > Instant::now() {
@@ -193,7 +215,8 @@ impl Link {
             self.wait_while_partitioned().await;
             Ok(())
         };
-        tokio::try_join!(read, write).map(drop)
+        tokio::try_join!(read, write)?;
+        Ok(())
     }
 
     async fn wait_while_partitioned(&self) {

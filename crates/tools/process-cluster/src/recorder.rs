@@ -154,6 +154,7 @@ impl RecordingClient {
         let pending = Operation::invoked(id, self.client_id, self.recorder.now(), action);
         let result = self.client.send(&pending.action).await;
         let now = self.recorder.now();
+
         let (operation, error) = match result {
             Ok((result, version)) => {
                 let version = version.map(|version| version.0);
@@ -167,6 +168,7 @@ impl RecordingClient {
             }
             Err(error) => (pending.failed(now), Some(error)),
         };
+
         let outcome = operation.outcome.clone();
         self.recorder.record(operation);
         (outcome, error)

@@ -12,8 +12,8 @@ use history_checker::{Invocation, MarkKind};
 use protocol::{Gid, NodeId};
 
 use crate::{
-    Bank, Check, Connections, Error, Latencies, Processes, REPLICAS, Recorder, Topology, Workload,
-    check_failed,
+    Bank, BankCounts, Check, Connections, Error, Latencies, Processes, REPLICAS, Recorder,
+    Topology, Workload, check_failed,
     cluster::{self, node_names},
     interruptions, longest_outage, run_checks,
     store::Client,
@@ -48,8 +48,8 @@ pub struct RunReport {
     pub changes: usize,
     /// The longest outage of a key during each of these changes.
     pub interruptions: Latencies,
-    /// For a sharded store: committed transfers, the interactive ones among them, and audits.
-    pub bank_counts: Option<[u64; 3]>,
+    /// What the bank has done. Only a sharded store has one.
+    pub bank_counts: Option<BankCounts>,
 }
 
 /// A cluster under test, and the faults that were injected so far.
@@ -89,6 +89,7 @@ impl Testbed {
         let seed = options.seed.unwrap_or(clock.subsec_micros().into());
         let recorder = Recorder::new();
         recorder.log(&format!("seed {seed}, {roles}, each a process, data in {}", dir.display()));
+
         if options.can_partition {
             nodes.use_proxy(Duration::ZERO, None)?;
         }
@@ -112,6 +113,7 @@ impl Testbed {
     pub async fn start(&mut self, accounts: u64) -> Result<Workload, Error> {
         self.recorder.log(&cluster::start(&mut self.nodes, 1, None).await?);
         self.reconnect();
+
         let recorder = &self.recorder;
         let clients = u64::from(self.options.clients);
         if let Connections::Shard(store) = &self.connections {
@@ -122,6 +124,7 @@ impl Testbed {
                      checks the total"
             ));
         }
+
         recorder.log(&format!("{clients} clients read and write single keys"));
         Ok(Workload::start(recorder, &self.connections, self.seed, clients))
     }
@@ -156,33 +159,41 @@ impl Testbed {
     /// Kills a leader or primary, and measures the time until its group answers a read again.
     pub async fn kill_leader(&mut self, gid: Gid) -> Result<NodeId, Error> {
         cluster::wait_until_up(&mut self.nodes).await?;
-        let mut keys = (0..u16::MAX).map(|number| format!("probe/{number}").into_bytes());
-        let (key, role) = match &self.connections {
-            Connections::Kv(_) => (keys.next(), "the leader".to_owned()),
-            Connections::Pb(_) => (keys.next(), "the primary".to_owned()),
-            Connections::Shard(store) => {
-                let map = cluster::shard_map(store.shardkv()).await?;
-                let key = keys.find(|key| map.owner(map.shard_of(key)) == gid);
-                (key, format!("the leader of {gid}"))
-            }
+        let role = match &self.connections {
+            Connections::Kv(_) => "the leader".to_owned(),
+            Connections::Pb(_) => "the primary".to_owned(),
+            Connections::Shard(_) => format!("the leader of {gid}"),
         };
-        let key = key.ok_or_else(|| check_failed(format!("{gid} has no shard")))?;
-        let get = Invocation::Get { key };
+
+        let get = Invocation::Get { key: self.probe_key(gid).await? };
         // With one seed for all kills, the probe would retry at the same moments each time.
         let seed = self.seed ^ self.kills as u64;
         let mut probe = Client::new(&self.connections, seed, cluster::TIMEOUT);
         probe.send(&get).await?;
+
         let leader = self.wait_for_leader(gid, None).await?;
         let killed_at = Instant::now();
         self.kill(&[leader], &role)?;
         probe.send(&get).await.map_err(|error| check_failed(format!("no failover: {error}")))?;
         let elapsed = killed_at.elapsed();
         self.failovers.push(elapsed);
+
         let new_leader = self.wait_for_leader(gid, Some(leader)).await?.0;
         let text =
             format!("node {new_leader} took over and answered after {} ms", elapsed.as_millis());
         self.recorder.mark(MarkKind::Leader, text);
         Ok(leader)
+    }
+
+    /// Returns a key that the group `gid` serves.
+    async fn probe_key(&self, gid: Gid) -> Result<Vec<u8>, Error> {
+        let key_of = |number: u16| format!("probe/{number}").into_bytes();
+        let Connections::Shard(store) = &self.connections else { return Ok(key_of(0)) };
+        let map = cluster::shard_map(store.shardkv()).await?;
+        (0..u16::MAX)
+            .map(key_of)
+            .find(|key| map.owner(map.shard_of(key)) == gid)
+            .ok_or_else(|| check_failed(format!("{gid} has no shard")))
     }
 
     /// Notes that a change of members begins, so that the report has the interruption that it causes.
@@ -204,7 +215,9 @@ impl Testbed {
     ) -> Result<Registry, Error> {
         let view = cluster::settle(&mut self.nodes, event, has_happened).await?;
         self.reconnect();
-        if let (Connections::Shard(store), Some(shards)) = (&self.connections, view.shards) {
+        if let Connections::Shard(store) = &self.connections
+            && let Some(shards) = view.shards
+        {
             cluster::wait_until_installed(store.shardkv(), shards.latest).await?;
         }
         Ok(view.registry)
@@ -213,8 +226,8 @@ impl Testbed {
     /// Waits until a cluster of `synod start` has this many groups, each with its shards.
     pub async fn wait_for_groups(&mut self, count: usize) -> Result<(), Error> {
         let registry = self.settle("a new group", |registry| registry.sets.len() == count).await?;
-        if let (Connections::Shard(store), Some(&gid)) =
-            (&self.connections, registry.sets.keys().last())
+        if let Connections::Shard(store) = &self.connections
+            && let Some(&gid) = registry.sets.keys().last()
         {
             let counts =
                 cluster::describe_shard_counts(&cluster::shard_map(store.shardkv()).await?);
@@ -242,13 +255,19 @@ impl Testbed {
         let started = Instant::now();
         let before = self.nodes.registry.clone();
         let gid = before.set_of(old).ok_or_else(|| check_failed("a spare has no successor"))?;
+
         // Other changes may go on meanwhile, so this looks at one set only.
         let is_replaced = |view: &Overview| {
-            let voters = view.memberships(gid).into_iter().flatten().map(|it| it.voters.len());
+            let voters = view
+                .memberships(gid)
+                .into_iter()
+                .flatten()
+                .map(|membership| membership.voters.len());
             view.registry.retired.contains(&old) && voters.min() == Some(before.replicas)
         };
         let after = cluster::observe(&mut self.nodes, "a replacement", is_replaced).await?.registry;
         self.reconnect();
+
         let new = node_names(after.nodes_of(gid).filter(|node| before.set_of(*node).is_none()));
         let old = old.0;
         let elapsed_ms = started.elapsed().as_millis();
@@ -280,7 +299,9 @@ impl Testbed {
 
     /// Restarts killed nodes and waits until they listen.
     pub async fn restart(&mut self, nodes: &[NodeId]) -> Result<(), Error> {
-        nodes.iter().try_for_each(|node| self.nodes.start(*node))?;
+        for node in nodes {
+            self.nodes.start(*node)?;
+        }
         cluster::wait_until_up(&mut self.nodes).await?;
         self.recorder.end_mark(&format!("killed {},", node_names(nodes.to_vec())));
         self.recorder.mark(MarkKind::Restart, format!("restarted {}", node_names(nodes.to_vec())));
@@ -297,6 +318,7 @@ impl Testbed {
             &self.changes,
             &self.expected_outages,
         );
+
         self.recorder.log("the clients have stopped; checking");
         cluster::wait_until_up(&mut self.nodes).await?;
         let bank_checks = match &mut self.bank {
@@ -307,6 +329,7 @@ impl Testbed {
         let mut checks = run_checks(&self.recorder, &self.connections, clients).await;
         checks.extend(bank_checks);
         checks.push(available);
+
         Ok(RunReport {
             checks,
             period,
@@ -327,6 +350,6 @@ impl Testbed {
         } else {
             Err(check_failed(format!("a key was unavailable for {outage:.1?}")))
         };
-        ("available", "no tolerable fault caused a long outage", result)
+        Check::new("available", "no tolerable fault caused a long outage", result)
     }
 }

@@ -113,7 +113,9 @@ async fn send_to_primary(
         }
         Invocation::Put { key, value } => client.put(bytes(key), bytes(value)).await?,
         Invocation::Append { key, value } => client.append(bytes(key), bytes(value)).await?,
-        Invocation::Delete { key } => _ = client.delete(bytes(key)).await?,
+        Invocation::Delete { key } => {
+            client.delete(bytes(key)).await?;
+        }
         Invocation::Cas { .. } | Invocation::Txn { .. } => {
             return Err(check_failed("a primary/backup store has no cas and no transactions"));
         }

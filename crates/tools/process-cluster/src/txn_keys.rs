@@ -26,8 +26,14 @@ pub struct TxnMix {
 pub struct TxnKeys {
     mix: TxnMix,
     prefix: String,
-    /// For each group, the numbers of its keys with their cumulative weights.
-    groups: Vec<Vec<(u64, f64)>>,
+    /// The keys of each group.
+    groups: Vec<Vec<WeightedKey>>,
+}
+
+struct WeightedKey {
+    number: u64,
+    /// The sum of the weights of this key and of the group's earlier keys.
+    cumulative_weight: f64,
 }
 
 impl TxnKeys {
@@ -39,9 +45,11 @@ impl TxnKeys {
         for number in 0..mix.keys {
             let owner = map.owner(map.shard_of(format!("{prefix}{number}").as_bytes()));
             let keys = groups.entry(owner).or_default();
-            keys.push((number, total_weight(keys) + ((number + 1) as f64).powf(-mix.zipf)));
+            let weight = ((number + 1) as f64).powf(-mix.zipf);
+            keys.push(WeightedKey { number, cumulative_weight: total_weight(keys) + weight });
         }
-        let needed = if mix.cross > Some(0) { mix.span } else { 1 };
+
+        let needed = if mix.cross.is_some_and(|percent| percent > 0) { mix.span } else { 1 };
         let groups: Vec<_> = groups.into_values().collect();
         (groups.len() >= needed).then_some(Self { mix, prefix, groups })
     }
@@ -61,30 +69,44 @@ impl TxnKeys {
             Some(_) => 1,
             None => writes,
         };
-        let mut candidates = Vec::from_iter(&self.groups);
-        let draw_group = |_| {
-            let mut point =
-                fraction(rng) * candidates.iter().map(|it| total_weight(it)).sum::<f64>();
-            let index = candidates.iter().position(|keys| {
-                point -= total_weight(keys);
-                point <= 0.0
-            });
-            // Rounding may leave a remainder.
-            let index = index.unwrap_or(0);
-            if cross.is_some() { candidates.swap_remove(index) } else { candidates[index] }
-        };
-        let groups: Vec<_> = (0..group_count).map(draw_group).collect();
-        let draw_key = |keys: &&Vec<(u64, f64)>| {
-            let point = fraction(rng) * total_weight(keys);
-            let (number, _) = keys[keys.partition_point(|(_, sum)| *sum < point)];
-            Bytes::from(format!("{}{number}", self.prefix))
-        };
-        groups.iter().cycle().take(writes).map(draw_key).collect()
+
+        let mut candidates: Vec<&[WeightedKey]> = self.groups.iter().map(Vec::as_slice).collect();
+        let mut groups = Vec::new();
+        for _ in 0..group_count {
+            let index = draw_group(&candidates, rng);
+            groups.push(candidates[index]);
+            // Only independent keys may draw the same group again.
+            if cross.is_some() {
+                candidates.swap_remove(index);
+            }
+        }
+
+        groups.iter().cycle().take(writes).map(|keys| self.draw_key(keys, rng)).collect()
+    }
+
+    /// Draws one of `keys`, in proportion to their weights.
+    fn draw_key(&self, keys: &[WeightedKey], rng: &mut Rng) -> Bytes {
+        let point = fraction(rng) * total_weight(keys);
+        let key = &keys[keys.partition_point(|key| key.cumulative_weight < point)];
+        Bytes::from(format!("{}{}", self.prefix, key.number))
     }
 }
 
-fn total_weight(keys: &[(u64, f64)]) -> f64 {
-    keys.last().map_or(0.0, |(_, sum)| *sum)
+/// Draws the index of one of `groups`, in proportion to their weights.
+fn draw_group(groups: &[&[WeightedKey]], rng: &mut Rng) -> usize {
+    let mut point = fraction(rng) * groups.iter().map(|keys| total_weight(keys)).sum::<f64>();
+    for (index, keys) in groups.iter().enumerate() {
+        point -= total_weight(keys);
+        if point <= 0.0 {
+            return index;
+        }
+    }
+    // Rounding may leave a remainder.
+    0
+}
+
+fn total_weight(keys: &[WeightedKey]) -> f64 {
+    keys.last().map_or(0.0, |key| key.cumulative_weight)
 }
 
 /// Draws a number from 0 to 1.

@@ -10,8 +10,25 @@ use crate::{
     workload::{PRIVATE_PREFIX, SHARED_KEYS, private_key, shared_key},
 };
 
-/// The name of a check, the property that it checks, and its result.
-pub type Check = (&'static str, &'static str, Result<(), Error>);
+/// One check of a run, with its result.
+pub struct Check {
+    /// The check's name in a report, such as `durable`.
+    pub name: &'static str,
+    /// What holds if the check has passed.
+    pub property: &'static str,
+    /// The reason if it has failed.
+    pub result: Result<(), Error>,
+}
+
+impl Check {
+    pub(crate) fn new(
+        name: &'static str,
+        property: &'static str,
+        result: Result<(), Error>,
+    ) -> Self {
+        Self { name, property, result }
+    }
+}
 
 /// Reads every key of a stopped [`Workload`](crate::Workload), and checks the history and the replicas.
 pub async fn run_checks(
@@ -21,18 +38,16 @@ pub async fn run_checks(
 ) -> Vec<Check> {
     let durable = check_durable(recorder, connections, clients).await;
     let equal = cluster::check_replicas_equal(connections).await;
+    let linearizable = check_linearizable(recorder).await;
+
     let mut checks = vec![
-        (
-            "linearizable",
-            "the operations have a valid real-time order",
-            check_linearizable(recorder).await,
-        ),
-        ("durable", "every acknowledged write was applied exactly once", durable),
-        ("replicas_equal", "all replicas hold the same state", equal),
+        Check::new("linearizable", "the operations have a valid real-time order", linearizable),
+        Check::new("durable", "every acknowledged write was applied exactly once", durable),
+        Check::new("replicas_equal", "all replicas hold the same state", equal),
     ];
     if let Connections::Shard(store) = connections {
         let result = cluster::check_one_owner(store.shardkv()).await;
-        checks.push(("one_owner", "every shard is served by one group", result));
+        checks.push(Check::new("one_owner", "every shard is served by one group", result));
     }
     checks
 }
@@ -52,18 +67,22 @@ async fn check_durable(
             .await
             .ok_or_else(|| check_failed("the final reads timed out"))
     };
+
     // These reads enter the history, so the linearizability check also sees the final values.
     for key in (0..SHARED_KEYS).map(shared_key) {
         read(&key).await?;
     }
+
     let mut appends_by_key: BTreeMap<_, _> =
         (0..clients).map(|client| (private_key(client, 0), Vec::new())).collect();
     for (index, operation) in recorder.operations().iter().enumerate() {
-        if let Some(key) = operation.key().filter(|key| key.starts_with(PRIVATE_PREFIX.as_bytes()))
+        if let Some(key) = operation.key()
+            && key.starts_with(PRIVATE_PREFIX.as_bytes())
         {
             appends_by_key.entry(key.to_vec()).or_default().push(index);
         }
     }
+
     for (key, indexes) in appends_by_key {
         let value = read(&key).await?.unwrap_or_default();
         let operations = recorder.operations();
@@ -125,12 +144,17 @@ pub fn interruptions(
 /// Returns, for each request before `end`, the time until its key was next served.
 fn outages(operations: &[Operation], end: u64) -> Vec<Range<u64>> {
     let mut acks = BTreeMap::<_, Vec<u64>>::new();
-    for operation in operations.iter().filter(|op| matches!(op.outcome, Completion::Ok(_))) {
-        acks.entry(operation.key()).or_default().extend(operation.return_time);
+    for operation in operations {
+        if let Completion::Ok(_) = operation.outcome
+            && let Some(time) = operation.return_time
+        {
+            acks.entry(operation.key()).or_default().push(time);
+        }
     }
     for times in acks.values_mut() {
         times.sort_unstable();
     }
+
     let requests = operations.iter().filter(|op| op.key().is_some() && op.call_time < end);
     let outages = requests.map(|request| {
         let from = request.call_time;

@@ -122,6 +122,7 @@ impl Worker {
             }
             _ => Invocation::Append { key: private_key(self.index, self.private_appends), value },
         };
+
         let (outcome, _) = self.client.execute(action.clone()).await;
         let last_seen = &mut self.last_seen[key_index as usize];
         match (action, outcome) {
@@ -130,8 +131,10 @@ impl Worker {
             }
             (Invocation::Put { value, .. }, Completion::Ok(_)) => *last_seen = Some(value),
             (Invocation::Delete { .. }, Completion::Ok(_)) => *last_seen = None,
-            (Invocation::Append { key, .. }, Completion::Ok(_)) => {
-                self.private_appends += u64::from(key.starts_with(PRIVATE_PREFIX.as_bytes()));
+            (Invocation::Append { key, .. }, Completion::Ok(_))
+                if key.starts_with(PRIVATE_PREFIX.as_bytes()) =>
+            {
+                self.private_appends += 1;
             }
             _ => {}
         }

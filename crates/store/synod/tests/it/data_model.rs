@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use bytes::Bytes;
 use datastore::{Entry, KeyRange, WatchError};
-use process_cluster::{Connections, RunOptions, Testbed, Topology, cluster};
+use process_cluster::{Check, Connections, RunOptions, Testbed, Topology, cluster};
 use protocol::Rng;
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
@@ -84,7 +84,7 @@ async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
         let client = client.with_timeout(Duration::from_secs(20));
         let mut mirror = start_mirror(&client).await;
         Box::pin(take_backups(&mut testbed, backups.path())).await;
-        for (name, _, result) in testbed.finish(workload).await.unwrap().checks {
+        for Check { name, result, .. } in testbed.finish(workload).await.unwrap().checks {
             assert!(result.is_ok(), "{name}: {result:?}");
         }
         let stored = client.list(KeyRange::default()).await.unwrap();

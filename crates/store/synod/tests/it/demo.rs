@@ -357,11 +357,8 @@ async fn unrecorded_write_fails_checks() {
     {
         unrecorded.put(key.into(), "other".into()).await.expect("written");
         let checks = process_cluster::run_checks(&recorder, &connections, clients).await;
-        let failed: Vec<_> = checks
-            .iter()
-            .filter(|(_, _, result)| result.is_err())
-            .map(|(name, ..)| *name)
-            .collect();
+        let failed: Vec<_> =
+            checks.iter().filter(|check| check.result.is_err()).map(|check| check.name).collect();
         assert_eq!(failed.join(" "), expected_failures);
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ::cluster::{planner::FORM_AFTER, registry::FIRST_SET};
-use process_cluster::{RunOptions, Testbed, Topology, cluster};
+use process_cluster::{Check, RunOptions, Testbed, Topology, cluster};
 use protocol::NodeId;
 
 use crate::harness::{MAX_OUTAGE, assert_ok, command, synod_path, tempdir};
@@ -134,7 +134,7 @@ async fn store_grows_repairs_itself_and_shrinks_under_load() {
         testbed.finish(workload).await.unwrap()
     };
     let report = tokio::task::LocalSet::new().run_until(run).await;
-    for (name, _, result) in &report.checks {
+    for Check { name, result, .. } in &report.checks {
         assert!(result.is_ok(), "{name}: {result:?}");
     }
     println!("longest interruption: {:.0} ms", report.interruptions.quantile_ms(1.0).unwrap());

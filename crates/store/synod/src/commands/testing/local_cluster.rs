@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, path::Path, pin::Pin};
 use anyhow::Context;
 use history_checker::Completion;
 use process_cluster::{
-    Latencies, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage,
+    BankCounts, Check, Latencies, RunOptions, RunReport, Testbed, Topology, Workload,
+    longest_outage,
 };
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -113,7 +114,7 @@ impl<'a> Reporter<'a> {
         let report = testbed.finish(workload).await?;
         let seed = testbed.seed;
         let command = format!("synod {command} --clients {} --seed {seed}", self.flags.clients);
-        for (name, _, result) in &report.checks {
+        for Check { name, result, .. } in &report.checks {
             if let Err(error) = result {
                 eprintln!("{name}: {error}");
             }
@@ -144,7 +145,7 @@ impl<'a> Reporter<'a> {
         report: &RunReport,
         command: &str,
     ) -> Result<(), CliError> {
-        let has_passed = report.checks.iter().all(|(_, _, result)| result.is_ok());
+        let has_passed = report.checks.iter().all(|check| check.result.is_ok());
         let operations = testbed.recorder.operations();
         let period = &report.period;
         let summary = Summary {
@@ -174,10 +175,8 @@ impl<'a> Reporter<'a> {
         let checks: BTreeMap<_, _> = report
             .checks
             .iter()
-            .map(|(name, _, result)| (*name, pass_or_fail(result.is_ok())))
+            .map(|check| (check.name, pass_or_fail(check.result.is_ok())))
             .collect();
-        let [transfers, interactive, audits] =
-            report.bank_counts.map_or([None; 3], |counts| counts.map(Some));
         let is_dir_kept = self.flags.dir.is_some() || !summary.has_passed;
         json!({
             "verdict": pass_or_fail(summary.has_passed),
@@ -193,9 +192,9 @@ impl<'a> Reporter<'a> {
             "failover_ms": quantiles(&report.failovers),
             "changes": report.changes,
             "interruption_ms": quantiles(&report.interruptions),
-            "transfers": transfers,
-            "interactive_transfers": interactive,
-            "audits": audits,
+            "transfers": report.bank_counts.map(|counts| counts.transfers),
+            "interactive_transfers": report.bank_counts.map(|counts| counts.interactive_transfers),
+            "audits": report.bank_counts.map(|counts| counts.audits),
             "moves": testbed.moves,
             "repeat": summary.command,
             "dir": is_dir_kept.then(|| testbed.nodes.dir.to_string_lossy()),
@@ -209,12 +208,12 @@ impl<'a> Reporter<'a> {
         summary: &Summary<'_>,
     ) -> String {
         let mut lines = Vec::new();
-        for (name, property, result) in &report.checks {
+        for Check { name, property, result } in &report.checks {
             let name = name.replace('_', " ");
             let result = colored_verdict(result.is_ok());
             lines.push(format!("  {name:<16}{result}  {property}"));
         }
-        if let Some([transfers, _, audits]) = report.bank_counts {
+        if let Some(BankCounts { transfers, audits, .. }) = report.bank_counts {
             lines.push(format!("  {transfers} transfers between accounts, {audits} audits"));
         }
         lines.extend(describe_faults(report));
