@@ -49,18 +49,18 @@ pub async fn run(
 
 /// Configures a cluster of the binary at `--synod`. Starts no node.
 #[cfg(feature = "stack")]
-pub fn testbed(
+pub fn new_cluster(
     topology: process_cluster::Topology,
     dir: &std::path::Path,
-) -> Result<process_cluster::Testbed> {
-    // The programs bring their own clients, and run none of the testbed's checks.
+) -> Result<process_cluster::ProcessCluster> {
+    // The programs bring their own clients, and run no checks of `process_cluster`.
     let clients = 0;
     let max_outage = Duration::MAX;
     let options =
         process_cluster::RunOptions { clients, seed: None, max_outage, can_partition: false };
-    let mut testbed = process_cluster::Testbed::new(topology, options, dir)?;
-    testbed.nodes = testbed.nodes.with_program(&flag::<std::path::PathBuf>("--synod")?);
-    Ok(testbed)
+    let mut cluster = process_cluster::ProcessCluster::new(topology, options, dir)?;
+    cluster.nodes = cluster.nodes.with_program(&flag::<std::path::PathBuf>("--synod")?);
+    Ok(cluster)
 }
 
 /// Starts a `redis-server` that takes no snapshots. [Kill](servers::Servers::kill) it afterwards: it has

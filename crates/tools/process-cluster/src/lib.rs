@@ -1,7 +1,7 @@
 //! Runs a local cluster of real processes, injects faults, and checks what its clients saw.
 //!
 //! The nodes are processes of the `synod` binary. `synod demo` and `synod chaos` differ only in the
-//! faults that they inject into a [`Testbed`], and `synod bench` calls [`measure()`].
+//! faults that they inject into a [`ProcessCluster`], and `synod bench` calls [`measure()`].
 //! `cargo run -p synod --example quickstart` kills a leader and checks the history.
 //!
 //! # Guarantees
@@ -41,7 +41,7 @@ pub use net::NodeAddrs;
 pub use processes::{Processes, REPLICAS, Topology};
 pub use proxy::Partition;
 pub use recorder::{Recorder, RecordingClient};
-pub use run::{RunOptions, RunReport, Testbed};
+pub use run::{ProcessCluster, RunOptions, RunReport};
 pub use store::Connections;
 pub use txn_keys::{TxnKeys, TxnMix};
 pub use verdict::{Check, interruptions, longest_outage, run_checks};

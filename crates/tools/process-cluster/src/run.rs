@@ -44,7 +44,7 @@ pub struct RunReport {
     pub leader_kills: usize,
     /// The time from each kill of a leader until its group answered again.
     pub failovers: Latencies,
-    /// The number of [changes of members](Testbed::begin_change).
+    /// The number of [changes of members](ProcessCluster::begin_change).
     pub changes: usize,
     /// The longest outage of a key during each of these changes.
     pub interruptions: Latencies,
@@ -53,7 +53,7 @@ pub struct RunReport {
 }
 
 /// A cluster under test, and the faults that were injected so far.
-pub struct Testbed {
+pub struct ProcessCluster {
     /// The nodes.
     pub nodes: Processes,
     /// The connections that all clients share.
@@ -76,7 +76,7 @@ pub struct Testbed {
     expected_outages: Vec<Range<u64>>,
 }
 
-impl Testbed {
+impl ProcessCluster {
     /// Configures a cluster in `dir` without starting it.
     pub fn new(topology: Topology, options: RunOptions, dir: &Path) -> Result<Self, Error> {
         let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
@@ -201,7 +201,7 @@ impl Testbed {
         self.changes.push(self.recorder.now());
     }
 
-    /// Connects the testbed to the present nodes. The running clients must find them by themselves.
+    /// Opens connections to the present nodes. The running clients must find them by themselves.
     pub fn reconnect(&mut self) {
         self.connections = cluster::connect(&self.nodes, self.seed);
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use bytes::Bytes;
 use datastore::{Entry, KeyRange, WatchError};
-use process_cluster::{Check, Connections, RunOptions, Testbed, Topology, cluster};
+use process_cluster::{Check, Connections, ProcessCluster, RunOptions, Topology, cluster};
 use protocol::Rng;
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
@@ -38,10 +38,10 @@ async fn start_mirror(client: &::cluster::Client) -> watch::Receiver<Mirror> {
 }
 
 /// Takes backups while shards with accounts move. A leader is killed as every second one begins.
-async fn take_backups(testbed: &mut Testbed, dir: &Path) {
-    let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
+async fn take_backups(cluster: &mut ProcessCluster, dir: &Path) {
+    let Connections::Shard(store) = cluster.connections.clone() else { panic!("a sharded store") };
     let mut master = cluster::master_client(store.shardkv());
-    let mut rng = Rng::new(testbed.seed);
+    let mut rng = Rng::new(cluster.seed);
     for number in 0..BACKUPS {
         let map = cluster::shard_map(store.shardkv()).await.unwrap();
         let mut last = None;
@@ -53,16 +53,16 @@ async fn take_backups(testbed: &mut Testbed, dir: &Path) {
             last = master.move_shard(shard, *other).await.ok().or(last);
         }
         let mut backup =
-            command(&format!("backup {number} --addr {}", testbed.nodes.client_addr()));
+            command(&format!("backup {number} --addr {}", cluster.nodes.client_addr()));
         backup.current_dir(dir);
         let backup = spawn_blocking(move || backup.output());
         let killed = match number % 2 {
             0 => None,
-            _ => Some(testbed.kill_leader(groups[number / 2 % 2]).await.unwrap()),
+            _ => Some(cluster.kill_leader(groups[number / 2 % 2]).await.unwrap()),
         };
         assert_ok(&backup.await.unwrap().unwrap());
         if let Some(killed) = killed {
-            testbed.restart(&[killed]).await.unwrap();
+            cluster.restart(&[killed]).await.unwrap();
         }
         cluster::wait_until_installed(store.shardkv(), last.expect("a move")).await.unwrap();
     }
@@ -75,16 +75,16 @@ async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
     let backups = tempdir();
     let options =
         RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
-    let mut testbed = Testbed::new(Topology::Start(6), options, dir.path()).unwrap();
-    testbed.nodes = testbed.nodes.with_program(Path::new(synod_path()));
+    let mut cluster = ProcessCluster::new(Topology::Start(6), options, dir.path()).unwrap();
+    cluster.nodes = cluster.nodes.with_program(Path::new(synod_path()));
     let run = async {
-        let workload = testbed.start(ACCOUNTS).await.unwrap();
-        testbed.wait_for_groups(2).await.unwrap();
-        let client = ::cluster::Client::connect(testbed.nodes.client_addr()).await.unwrap();
+        let workload = cluster.start(ACCOUNTS).await.unwrap();
+        cluster.wait_for_groups(2).await.unwrap();
+        let client = ::cluster::Client::connect(cluster.nodes.client_addr()).await.unwrap();
         let client = client.with_timeout(Duration::from_secs(20));
         let mut mirror = start_mirror(&client).await;
-        Box::pin(take_backups(&mut testbed, backups.path())).await;
-        for Check { name, result, .. } in testbed.finish(workload).await.unwrap().checks {
+        Box::pin(take_backups(&mut cluster, backups.path())).await;
+        for Check { name, result, .. } in cluster.finish(workload).await.unwrap().checks {
             assert!(result.is_ok(), "{name}: {result:?}");
         }
         let stored = client.list(KeyRange::default()).await.unwrap();
@@ -92,7 +92,7 @@ async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
         assert!(caught_up.is_ok_and(|result| result.is_ok()), "the mirror differs from the store");
     };
     tokio::task::LocalSet::new().run_until(run).await;
-    drop(testbed);
+    drop(cluster);
 
     for number in 0..BACKUPS {
         let restored = Machines::launch(if number == 0 { 3 } else { 1 });

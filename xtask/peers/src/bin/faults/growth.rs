@@ -11,28 +11,32 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use peers::{duration, servers};
-use process_cluster::{Connections, Testbed, cluster, measure};
+use process_cluster::{Connections, ProcessCluster, cluster, measure};
 use protocol::Gid;
 use serde_json::{Value, json};
 
 use crate::{FILL_BATCH_KEYS, VALUE, rebuild, restart, writers};
 
-pub(crate) async fn run(testbed: &mut Testbed, keys: Vec<Bytes>, dir: &Path) -> Result<Value> {
+pub(crate) async fn run(
+    cluster: &mut ProcessCluster,
+    keys: Vec<Bytes>,
+    dir: &Path,
+) -> Result<Value> {
     let mut memory = 0.0_f64;
     let mut disk = 0.0_f64;
-    for node in testbed.nodes.running() {
-        memory = memory.max(resident_mib(testbed.nodes.pid(node).context("a node has ended")?)?);
-        disk = disk.max(mib(Command::new("du").arg("-sk").arg(testbed.nodes.data_dir(node)))?);
+    for node in cluster.nodes.running() {
+        memory = memory.max(resident_mib(cluster.nodes.pid(node).context("a node has ended")?)?);
+        disk = disk.max(mib(Command::new("du").arg("-sk").arg(cluster.nodes.data_dir(node)))?);
     }
 
     let redis = redis_mib(&keys, dir).await?;
-    let restart = restart(testbed).await?;
-    let slowest_put = slowest_put_ms(testbed, keys).await?;
+    let restart = restart(cluster).await?;
+    let slowest_put = slowest_put_ms(cluster, keys).await?;
 
     let started = Instant::now();
-    if let Err(error) = rebuild(testbed).await {
-        // On a slow machine, the largest store needs longer than one wait of the testbed.
-        let settled = cluster::settle(&mut testbed.nodes, "a rebuild", |registry| {
+    if let Err(error) = rebuild(cluster).await {
+        // On a slow machine, the largest store needs longer than one wait of `process_cluster`.
+        let settled = cluster::settle(&mut cluster.nodes, "a rebuild", |registry| {
             !registry.retired.is_empty()
         });
         settled.await.context(error)?;
@@ -50,20 +54,20 @@ pub(crate) async fn run(testbed: &mut Testbed, keys: Vec<Bytes>, dir: &Path) -> 
 }
 
 /// Overwrites random keys, and lets the leader start a snapshot after the warm-up.
-async fn slowest_put_ms(testbed: &Testbed, keys: Vec<Bytes>) -> Result<Value> {
-    let Connections::Shard(store) = &testbed.connections else { bail!("not sharded") };
+async fn slowest_put_ms(cluster: &ProcessCluster, keys: Vec<Bytes>) -> Result<Value> {
+    let Connections::Shard(store) = &cluster.connections else { bail!("not sharded") };
     let group = store.shardkv().group(Gid(1), &cluster::shard_map(store.shardkv()).await?);
     let warmup = duration("--warmup")?;
     let times = (warmup, duration("--duration")?);
 
     let snapshot = async {
         tokio::time::sleep(warmup).await;
-        let leader = testbed.wait_for_leader(Gid(1), None).await?;
+        let leader = cluster.wait_for_leader(Gid(1), None).await?;
         let applied = group.status(leader).await?.replica.applied;
         let poll = async || group.snapshot(leader, applied).await.ok()?;
         anyhow::Ok(cluster::wait_for("a snapshot", poll).await?)
     };
-    let (report, snapshot) = tokio::join!(measure(writers(testbed, keys)?, times, &[]), snapshot);
+    let (report, snapshot) = tokio::join!(measure(writers(cluster, keys)?, times, &[]), snapshot);
     let report = report?;
     snapshot?;
 

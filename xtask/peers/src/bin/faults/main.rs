@@ -14,7 +14,9 @@ use std::{
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use peers::{duration, flag};
-use process_cluster::{Connections, Latencies, REPLICAS, Testbed, Topology, cluster, measure};
+use process_cluster::{
+    Connections, Latencies, ProcessCluster, REPLICAS, Topology, cluster, measure,
+};
 use protocol::{Gid, Rng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -64,37 +66,37 @@ fn main() -> Result<()> {
             _ => bail!("--event takes kill, pause, growth, move or rebuild"),
         };
 
-        let mut testbed = peers::testbed(topology, dir)?;
+        let mut cluster = peers::new_cluster(topology, dir)?;
         let groups = if event == "move" { 2 } else { 1 };
-        cluster::start(&mut testbed.nodes, groups, Some(SHARDS)).await?;
-        testbed.reconnect();
+        cluster::start(&mut cluster.nodes, groups, Some(SHARDS)).await?;
+        cluster.reconnect();
 
         let key = |number| Bytes::from(format!("key-{number:012}"));
         let keys: Vec<_> = (0..flag::<u64>("--keys")?).map(key).collect();
-        fill(&testbed, &keys).await?;
+        fill(&cluster, &keys).await?;
 
         match &event[..] {
             "kill" | "pause" => {
-                let mut client = client(&testbed, 0);
+                let mut client = client(&cluster, 0);
                 let fault = if event == "pause" { Fault::Pause } else { Fault::Kill };
-                measure_waits(async || fail_over(&mut testbed, &mut client, fault).await).await
+                measure_waits(async || fail_over(&mut cluster, &mut client, fault).await).await
             }
-            "growth" => growth::run(&mut testbed, keys, dir).await,
-            "move" => measure_other_clients(&mut testbed, keys, Transfer::Move).await,
-            _ => measure_other_clients(&mut testbed, keys, Transfer::Rebuild).await,
+            "growth" => growth::run(&mut cluster, keys, dir).await,
+            "move" => measure_other_clients(&mut cluster, keys, Transfer::Move).await,
+            _ => measure_other_clients(&mut cluster, keys, Transfer::Rebuild).await,
         }
     })
 }
 
-fn client(testbed: &Testbed, seed: u64) -> Client {
-    Client::new(&testbed.connections.clone().into(), seed, cluster::TIMEOUT)
+fn client(cluster: &ProcessCluster, seed: u64) -> Client {
+    Client::new(&cluster.connections.clone().into(), seed, cluster::TIMEOUT)
 }
 
-async fn fill(testbed: &Testbed, keys: &[Bytes]) -> Result<()> {
+async fn fill(cluster: &ProcessCluster, keys: &[Bytes]) -> Result<()> {
     let mut fillers = JoinSet::new();
     for (share, seed) in keys.chunks(keys.len() / FILLERS + 1).zip(0..) {
         let puts: Vec<_> = share.iter().map(|key| (key.clone(), VALUE.clone(), None)).collect();
-        let mut client = client(testbed, seed);
+        let mut client = client(cluster, seed);
         fillers.spawn_local(async move {
             for batch in puts.chunks(FILL_BATCH_KEYS) {
                 client.put_batch(batch.to_vec()).await?;
@@ -119,63 +121,67 @@ async fn measure_waits(mut event: impl AsyncFnMut() -> Result<Duration>) -> Resu
 }
 
 /// Kills or pauses the leader under a client that writes, and returns the time until its next put is done.
-async fn fail_over(testbed: &mut Testbed, client: &mut Client, fault: Fault) -> Result<Duration> {
+async fn fail_over(
+    cluster: &mut ProcessCluster,
+    client: &mut Client,
+    fault: Fault,
+) -> Result<Duration> {
     let started = Instant::now();
     while started.elapsed() < TIME_BETWEEN_KILLS {
         client.put("probe".into(), VALUE.clone()).await?;
     }
 
-    let leader = testbed.wait_for_leader(Gid(1), None).await?;
-    let pid = testbed.nodes.pid(leader).and_then(|pid| Pid::from_raw(pid as i32));
+    let leader = cluster.wait_for_leader(Gid(1), None).await?;
+    let pid = cluster.nodes.pid(leader).and_then(|pid| Pid::from_raw(pid as i32));
     let pid = pid.context("the leader has ended")?;
     let failed_at = Instant::now();
     match fault {
-        Fault::Kill => testbed.nodes.kill(leader)?,
+        Fault::Kill => cluster.nodes.kill(leader)?,
         Fault::Pause => kill_process(pid, Signal::STOP)?,
     }
     client.put("probe".into(), VALUE.clone()).await?;
     let wait = failed_at.elapsed();
 
     match fault {
-        Fault::Kill => testbed.nodes.start(leader)?,
+        Fault::Kill => cluster.nodes.start(leader)?,
         Fault::Pause => kill_process(pid, Signal::CONT)?,
     }
-    cluster::check_replicas_equal(&testbed.connections).await?;
+    cluster::check_replicas_equal(&cluster.connections).await?;
     Ok(wait)
 }
 
 /// Kills all nodes, and returns the time from their start until a new client's put is done.
-async fn restart(testbed: &mut Testbed) -> Result<Duration> {
-    for node in testbed.nodes.running() {
-        testbed.nodes.kill(node)?;
+async fn restart(cluster: &mut ProcessCluster) -> Result<Duration> {
+    for node in cluster.nodes.running() {
+        cluster.nodes.kill(node)?;
     }
 
     let started = Instant::now();
-    testbed.nodes.start_all()?;
-    cluster::wait_until_up(&mut testbed.nodes).await?;
-    testbed.reconnect();
-    client(testbed, 0).put("probe".into(), VALUE.clone()).await?;
+    cluster.nodes.start_all()?;
+    cluster::wait_until_up(&mut cluster.nodes).await?;
+    cluster.reconnect();
+    client(cluster, 0).put("probe".into(), VALUE.clone()).await?;
     Ok(started.elapsed())
 }
 
 /// Empties the disk of a follower, and waits until its successor votes.
-async fn rebuild(testbed: &mut Testbed) -> Result<()> {
-    let leader = testbed.wait_for_leader(Gid(1), None).await?;
-    let follower = testbed.nodes.running().into_iter().find(|node| *node != leader);
+async fn rebuild(cluster: &mut ProcessCluster) -> Result<()> {
+    let leader = cluster.wait_for_leader(Gid(1), None).await?;
+    let follower = cluster.nodes.running().into_iter().find(|node| *node != leader);
     let follower = follower.context("the group has no follower")?;
-    testbed.nodes.kill(follower)?;
-    testbed.wipe_and_restart(follower).await?;
+    cluster.nodes.kill(follower)?;
+    cluster.wipe_and_restart(follower).await?;
     Ok(())
 }
 
 /// Returns `--clients` clients that overwrite random `keys`.
 fn writers(
-    testbed: &Testbed,
+    cluster: &ProcessCluster,
     keys: Vec<Bytes>,
 ) -> Result<Vec<impl AsyncFnMut() -> Result<&'static str, process_cluster::Error> + use<>>> {
     let keys = Rc::new(keys);
     let clients = (1..=flag("--clients")?).map(|seed| {
-        let mut client = client(testbed, seed);
+        let mut client = client(cluster, seed);
         let mut rng = Rng::new(seed);
         let keys = Rc::clone(&keys);
         async move || {
@@ -188,17 +194,17 @@ fn writers(
 
 /// Measures puts on the keys that do not move. With `--side during`, one event follows the other.
 async fn measure_other_clients(
-    testbed: &mut Testbed,
+    cluster: &mut ProcessCluster,
     mut keys: Vec<Bytes>,
     transfer: Transfer,
 ) -> Result<Value> {
-    let Connections::Shard(store) = testbed.connections.clone() else { bail!("not sharded") };
+    let Connections::Shard(store) = cluster.connections.clone() else { bail!("not sharded") };
     let map = cluster::shard_map(store.shardkv()).await?;
     if transfer == Transfer::Move {
         keys.retain(|key| map.shard_of(key) != MOVING_SHARD);
     }
     let times = (duration("--warmup")?, duration("--duration")?);
-    let measuring = measure(writers(testbed, keys)?, times, &[]);
+    let measuring = measure(writers(cluster, keys)?, times, &[]);
 
     let has_events = flag::<String>("--side")? == "during";
     let events = Cell::new(0);
@@ -209,7 +215,7 @@ async fn measure_other_clients(
                 let other = if owner == Gid(1) { Gid(2) } else { Gid(1) };
                 cluster::reconfigure(store.shardkv(), Change::Move(MOVING_SHARD, other)).await?;
             } else {
-                rebuild(testbed).await?;
+                rebuild(cluster).await?;
             }
             events.set(events.get() + 1);
         }

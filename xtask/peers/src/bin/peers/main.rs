@@ -11,7 +11,7 @@ use std::{path::Path, process::Command};
 
 use anyhow::{Result, bail};
 use peers::{flag, servers};
-use process_cluster::{REPLICAS, Testbed, Topology, cluster};
+use process_cluster::{ProcessCluster, REPLICAS, Topology, cluster};
 use serde_json::Value;
 
 /// The client of etcd uses the same allocator as that of Synod.
@@ -30,20 +30,20 @@ fn main() -> Result<()> {
 }
 
 /// Starts three nodes for each group.
-async fn start_synod(dir: &Path, groups: u16) -> Result<Testbed> {
-    let mut testbed = peers::testbed(Topology::Start(REPLICAS * groups), dir)?;
-    cluster::start(&mut testbed.nodes, groups.into(), None).await?;
-    testbed.wait_for_groups(groups.into()).await?;
-    Ok(testbed)
+async fn start_synod(dir: &Path, groups: u16) -> Result<ProcessCluster> {
+    let mut cluster = peers::new_cluster(Topology::Start(REPLICAS * groups), dir)?;
+    cluster::start(&mut cluster.nodes, groups.into(), None).await?;
+    cluster.wait_for_groups(groups.into()).await?;
+    Ok(cluster)
 }
 
 /// Runs `synod bench` against a cluster of `--groups`.
 async fn measure_synod(dir: &Path) -> Result<Value> {
     let workload: String = flag("--workload")?;
     let groups: u16 = flag("--groups")?;
-    let testbed = start_synod(dir, groups).await?;
+    let cluster = start_synod(dir, groups).await?;
     let mut bench = Command::new(flag::<String>("--synod")?);
-    bench.args(["bench", &workload, "--output", "json", "--addr", &testbed.nodes.client_addr()]);
+    bench.args(["bench", &workload, "--output", "json", "--addr", &cluster.nodes.client_addr()]);
     for name in ["--clients", "--size", "--keys", "--warmup", "--duration"] {
         bench.args([name, &flag::<String>(name)?]);
     }

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::Path, process::Command, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use peers::{flag, servers};
-use process_cluster::Testbed;
+use process_cluster::ProcessCluster;
 use serde_json::{Value, json};
 
 /// A rate limit with a fixed window.
@@ -15,13 +15,13 @@ const FIRST_REQUESTS: f64 = 5000.0;
 /// The random writes for each key before gets are measured. They miss 2 % of the keys.
 const FILL_FACTOR: f64 = 4.0;
 
-pub(crate) fn measure_port(testbed: &Testbed) -> Result<Value> {
+pub(crate) fn measure_port(cluster: &ProcessCluster) -> Result<Value> {
     let announced = |node| {
-        let log = testbed.nodes.log(node);
+        let log = cluster.nodes.log(node);
         let (_, rest) = log.rsplit_once("Redis is at redis://")?;
         rest.lines().next()?.parse().ok()
     };
-    let addrs: Option<Vec<_>> = testbed.nodes.running().into_iter().map(announced).collect();
+    let addrs: Option<Vec<_>> = cluster.nodes.running().into_iter().map(announced).collect();
     measure(&addrs.context("a node has no Redis port")?)
 }
 

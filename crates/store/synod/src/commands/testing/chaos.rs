@@ -5,15 +5,15 @@ use std::time::Duration;
 use ::cluster::{overview::Overview, planner::FORM_AFTER, registry::FIRST_SET};
 use clap::Args;
 use history_checker::MarkKind;
-use process_cluster::{Connections, REPLICAS, Recorder, Testbed, cluster};
+use process_cluster::{Connections, ProcessCluster, REPLICAS, Recorder, cluster};
 use protocol::Rng;
 use shardkv::{Gid, ShardId};
 use shardmaster::Change;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
-    flags::{StoreKind, TestbedFlags},
-    local_cluster::{Reporter, new_testbed, supervise},
+    flags::{ProcessClusterFlags, StoreKind},
+    local_cluster::{Reporter, new_cluster, supervise},
 };
 use crate::{
     error::CliError,
@@ -58,7 +58,7 @@ pub(crate) struct ChaosFlags {
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
-    testbed: TestbedFlags,
+    cluster: ProcessClusterFlags,
 }
 
 /// Runs the chaos test. Fails if it is interrupted or a check fails.
@@ -73,42 +73,42 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
         return Err(CliError::usage("the members of --store kv are fixed: omit it or --replace"));
     }
 
-    supervise(flags.testbed.dir.as_deref(), async |dir| {
+    supervise(flags.cluster.dir.as_deref(), async |dir| {
         let can_partition = false;
-        let reporter = Reporter::new(&flags.testbed, format)?;
+        let reporter = Reporter::new(&flags.cluster, format)?;
         let nodes = GROUPS * REPLICAS;
-        let mut testbed = new_testbed(store, nodes, &flags.testbed, dir, can_partition)?;
-        testbed.nodes.leader_lease = flags.leader_lease;
-        let workload = testbed.start(ACCOUNTS).await?;
-        let connections = testbed.connections.clone();
-        let recorder = testbed.recorder.clone();
+        let mut cluster = new_cluster(store, nodes, &flags.cluster, dir, can_partition)?;
+        cluster.nodes.leader_lease = flags.leader_lease;
+        let workload = cluster.start(ACCOUNTS).await?;
+        let connections = cluster.connections.clone();
+        let recorder = cluster.recorder.clone();
 
         if let Connections::Shard(store) = &connections {
             recorder.log(&format!("the spares form groups once they are up for {FORM_AFTER:?}"));
             if !flags.replace {
-                kill_new_groups(&mut testbed, store.shardkv()).await?;
+                kill_new_groups(&mut cluster, store.shardkv()).await?;
             }
-            testbed.wait_for_groups(GROUPS.into()).await?;
+            cluster.wait_for_groups(GROUPS.into()).await?;
         }
 
         let end = Instant::now() + flags.duration;
-        let moves = move_shards(&connections, &recorder, testbed.seed, end);
+        let moves = move_shards(&connections, &recorder, cluster.seed, end);
         let faults = async {
             if flags.replace {
-                replace_nodes(&mut testbed, end).await
+                replace_nodes(&mut cluster, end).await
             } else {
-                kill_nodes(&mut testbed, end).await
+                kill_nodes(&mut cluster, end).await
             }
         };
         let (move_count, ()) = tokio::try_join!(moves, faults)?;
-        testbed.moves = move_count;
+        cluster.moves = move_count;
 
         let seconds = flags.duration.as_secs_f64();
         let lease = if flags.leader_lease { " --leader-lease" } else { "" };
         let replace = if flags.replace { " --replace" } else { "" };
         let command =
             format!("chaos --store {} --duration {seconds}s{lease}{replace}", value_name(&store));
-        reporter.finish(&mut testbed, workload, &command).await
+        reporter.finish(&mut cluster, workload, &command).await
     })
     .await
 }
@@ -120,50 +120,50 @@ fn random_duration(rng: &mut Rng, (low, high): (u64, u64)) -> Duration {
 /// Kills all replicas of each further group just after it has joined. It may have taken some shards
 /// over, which are unavailable until it is back.
 async fn kill_new_groups(
-    testbed: &mut Testbed,
+    cluster: &mut ProcessCluster,
     store: &shardkv::Connections,
 ) -> Result<(), CliError> {
-    let mut rng = Rng::new(testbed.seed);
+    let mut rng = Rng::new(cluster.seed);
     for index in 1..usize::from(GROUPS) {
         let joined = async || cluster::shard_map(store).await.ok()?.groups.into_keys().nth(index);
         let gid = cluster::wait_for("a new group", joined).await?;
         let has_set = |view: &Overview| view.registry.sets.contains_key(&gid);
-        let view = cluster::observe(&mut testbed.nodes, "its nodes", has_set).await?;
+        let view = cluster::observe(&mut cluster.nodes, "its nodes", has_set).await?;
         let replicas: Vec<_> = view.registry.nodes_of(gid).collect();
 
         sleep(random_duration(&mut rng, JOIN_KILL_DELAY_MS)).await;
         let role = format!("all of {gid}, just after it joined");
-        testbed.cause_outage(&replicas, &role, random_duration(&mut rng, DOWNTIME_MS)).await?;
+        cluster.cause_outage(&replicas, &role, random_duration(&mut rng, DOWNTIME_MS)).await?;
     }
     Ok(())
 }
 
 /// Returns the groups of a sharded store, and [`Gid::NONE`] for any other.
-fn groups(testbed: &Testbed) -> Vec<Gid> {
-    let gids: Vec<_> = testbed.nodes.registry.sets.keys().copied().collect();
+fn groups(cluster: &ProcessCluster) -> Vec<Gid> {
+    let gids: Vec<_> = cluster.nodes.registry.sets.keys().copied().collect();
     if gids.is_empty() { vec![Gid::NONE] } else { gids }
 }
 
 /// Kills and restarts nodes until `end`, at least once. Only one node is down at a time, so every
 /// group keeps its majority.
-async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
-    let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
-    let nodes = testbed.nodes.running();
-    let gids = groups(testbed);
+async fn kill_nodes(cluster: &mut ProcessCluster, end: Instant) -> Result<(), CliError> {
+    let mut rng = Rng::new(cluster.seed).fork(KILL_SALT);
+    let nodes = cluster.nodes.running();
+    let gids = groups(cluster);
 
     sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
     loop {
         let next_kill = Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS);
         let killed = if rng.chance(LEADER_KILLS_PER_MILLE) {
-            testbed.kill_leader(gids[rng.below(gids.len() as u64) as usize]).await?
+            cluster.kill_leader(gids[rng.below(gids.len() as u64) as usize]).await?
         } else {
             let node = nodes[rng.below(nodes.len() as u64) as usize];
-            testbed.kill(&[node], "chosen at random")?;
+            cluster.kill(&[node], "chosen at random")?;
             node
         };
 
         sleep(random_duration(&mut rng, DOWNTIME_MS)).await;
-        testbed.restart(&[killed]).await?;
+        cluster.restart(&[killed]).await?;
         sleep_until(next_kill.min(end)).await;
         if Instant::now() >= end {
             return Ok(());
@@ -173,22 +173,22 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError>
 
 /// Destroys and replaces replicas until `end`, at least once. The groups take turns, and each
 /// group loses its leader one time in three.
-async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
-    let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
+async fn replace_nodes(cluster: &mut ProcessCluster, end: Instant) -> Result<(), CliError> {
+    let mut rng = Rng::new(cluster.seed).fork(KILL_SALT);
     sleep_until(end.min(Instant::now() + FIRST_LOSS)).await;
-    for gid in groups(testbed).into_iter().cycle() {
+    for gid in groups(cluster).into_iter().cycle() {
         let next_loss = Instant::now() + REPLACE_INTERVAL;
-        let replicas: Vec<_> = testbed.nodes.members(gid).0.into_keys().collect();
+        let replicas: Vec<_> = cluster.nodes.members(gid).0.into_keys().collect();
         let mut old = replicas[rng.below(replicas.len() as u64) as usize];
 
-        testbed.begin_change();
-        if old == testbed.wait_for_leader(gid, None).await? {
-            old = testbed.kill_leader(gid).await?;
+        cluster.begin_change();
+        if old == cluster.wait_for_leader(gid, None).await? {
+            old = cluster.kill_leader(gid).await?;
         } else {
-            testbed.kill(&[old], "a follower")?;
+            cluster.kill(&[old], "a follower")?;
         }
 
-        testbed.wipe_and_restart(old).await?;
+        cluster.wipe_and_restart(old).await?;
         sleep_until(next_loss.min(end)).await;
         if Instant::now() >= end {
             break;

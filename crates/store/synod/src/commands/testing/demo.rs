@@ -12,7 +12,7 @@ use clap::{Args, Parser};
 use gateway::{Gateway, users::Users};
 use history_checker::MarkKind;
 use process_cluster::{
-    Connections, Partition, Processes, REPLICAS, Testbed, check_failed,
+    Connections, Partition, ProcessCluster, Processes, REPLICAS, check_failed,
     cluster::{self, HealthyView},
 };
 use protocol::Gid;
@@ -20,8 +20,8 @@ use shardmaster::Change;
 use viewservice::SERVICE_NODE;
 
 use super::{
-    flags::{StoreKind, TestbedFlags},
-    local_cluster::{Reporter, new_testbed, supervise},
+    flags::{ProcessClusterFlags, StoreKind},
+    local_cluster::{Reporter, new_cluster, supervise},
 };
 use crate::{
     commands::shell::{self, ShellFlags},
@@ -52,7 +52,7 @@ pub(crate) struct DemoFlags {
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     pause: Duration,
     #[command(flatten)]
-    testbed: TestbedFlags,
+    cluster: ProcessClusterFlags,
 }
 
 /// Runs the demo, whose shell has the commands of `program`. Fails if it is interrupted or a check fails.
@@ -61,16 +61,16 @@ pub(crate) async fn run(
     program: clap::Command,
     format: Format,
 ) -> Result<(), CliError> {
-    supervise(flags.testbed.dir.as_deref(), async |dir| {
+    supervise(flags.cluster.dir.as_deref(), async |dir| {
         let can_partition = true;
-        let reporter = Reporter::new(&flags.testbed, format)?;
-        let mut testbed = new_testbed(flags.store, NODES, &flags.testbed, dir, can_partition)?;
-        testbed.nodes.down_after = Some(DOWN_AFTER);
-        let _console = start_console(&testbed)?;
-        let workload = testbed.start(ACCOUNTS).await?;
+        let reporter = Reporter::new(&flags.cluster, format)?;
+        let mut cluster = new_cluster(flags.store, NODES, &flags.cluster, dir, can_partition)?;
+        cluster.nodes.down_after = Some(DOWN_AFTER);
+        let _console = start_console(&cluster)?;
+        let workload = cluster.start(ACCOUNTS).await?;
 
-        let connections = testbed.connections.clone();
-        let mut demo = Demo { testbed: &mut testbed, pause: flags.pause };
+        let connections = cluster.connections.clone();
+        let mut demo = Demo { cluster: &mut cluster, pause: flags.pause };
         demo.pause().await;
         match &connections {
             Connections::Kv(_) => demo.run_kv_faults().await?,
@@ -82,9 +82,9 @@ pub(crate) async fn run(
         let store = value_name(&flags.store);
         let pause = flags.pause.as_millis();
         let command = format!("demo --no-shell --store {store} --pause {pause}ms");
-        reporter.finish(&mut testbed, workload, &command).await?;
+        reporter.finish(&mut cluster, workload, &command).await?;
         if !flags.no_shell && std::io::stdin().is_terminal() {
-            open_shell(&testbed.nodes, program, format).await?;
+            open_shell(&cluster.nodes, program, format).await?;
         }
         Ok(())
     })
@@ -92,8 +92,8 @@ pub(crate) async fn run(
 }
 
 /// Serves a console from this process, which no fault of the demo reaches, and prints its address.
-fn start_console(testbed: &Testbed) -> Result<Gateway, CliError> {
-    let endpoints: Endpoints = testbed.nodes.client_addr().parse().map_err(check_failed)?;
+fn start_console(cluster: &ProcessCluster) -> Result<Gateway, CliError> {
+    let endpoints: Endpoints = cluster.nodes.client_addr().parse().map_err(check_failed)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let addr = listener.local_addr()?;
     let gateway = Gateway::start(gateway::Config {
@@ -105,7 +105,7 @@ fn start_console(testbed: &Testbed) -> Result<Gateway, CliError> {
         limits: Arc::new(gateway::Limits::default),
         monitor: Arc::new(monitor::of_gateway(endpoints.addrs())),
     })?;
-    testbed.recorder.log(&format!("watch it in a browser: http://{addr}/"));
+    cluster.recorder.log(&format!("watch it in a browser: http://{addr}/"));
     Ok(gateway)
 }
 
@@ -128,7 +128,7 @@ async fn open_shell(
 /// The fault sequences, one for each kind of store. Unsharded stores use `Gid::NONE` as their group
 /// id.
 struct Demo<'a> {
-    testbed: &'a mut Testbed,
+    cluster: &'a mut ProcessCluster,
     pause: Duration,
 }
 
@@ -161,30 +161,30 @@ impl Demo<'_> {
 
         // The view service still receives the primary's pings, so the view stays and the clients
         // wait.
-        let cut_at = self.testbed.recorder.now();
+        let cut_at = self.cluster.recorder.now();
         self.partition(Partition::FromClients(primary), "the primary from the clients");
         self.heal().await;
-        self.testbed.excuse_outage_since(cut_at);
+        self.cluster.excuse_outage_since(cut_at);
         self.record_view(cluster::wait_for_healthy_view(store, None).await?);
         self.pause().await;
 
-        self.testbed.kill(&[SERVICE_NODE], "the view service: the others keep their view")?;
+        self.cluster.kill(&[SERVICE_NODE], "the view service: the others keep their view")?;
         self.pause().await;
-        self.testbed.restart(&[SERVICE_NODE]).await?;
+        self.cluster.restart(&[SERVICE_NODE]).await?;
         self.pause().await;
 
         let HealthyView { primary, backup, .. } =
             self.record_view(cluster::wait_for_healthy_view(store, None).await?);
         let role = "primary and backup: only their logs remain";
-        self.testbed.cause_outage(&[primary, backup], role, self.pause).await?;
+        self.cluster.cause_outage(&[primary, backup], role, self.pause).await?;
         self.record_view(cluster::wait_for_healthy_view(store, None).await?);
         Ok(())
     }
 
     async fn run_shard_faults(&mut self, store: &shardkv::Connections) -> Result<(), CliError> {
-        if let Some(bank) = &self.testbed.bank {
+        if let Some(bank) = &self.cluster.bank {
             let elapsed_ms = bank.abandon_transfer().await?.as_millis();
-            self.testbed.recorder.log(&format!(
+            self.cluster.recorder.log(&format!(
                 "a coordinator crashed between prepare and commit; its keys were unlocked after \
                  {elapsed_ms} ms"
             ));
@@ -192,7 +192,7 @@ impl Demo<'_> {
         }
         // This comes before the other faults, so that no spare is left to replace their nodes.
         self.lose_node().await?;
-        self.testbed.wait_for_groups(2).await?;
+        self.cluster.wait_for_groups(2).await?;
         self.pause().await;
 
         let map = cluster::shard_map(store).await?;
@@ -204,8 +204,8 @@ impl Demo<'_> {
         cluster::reconfigure(store, Change::Move(shard, to)).await?;
         let elapsed_ms = started.elapsed().as_millis();
         let text = format!("{shard}, which all clients use, moved to {to} in {elapsed_ms} ms");
-        self.testbed.recorder.mark(MarkKind::Note, text);
-        self.testbed.moves += 1;
+        self.cluster.recorder.mark(MarkKind::Note, text);
+        self.cluster.moves += 1;
         self.pause().await;
 
         self.restart_leader(to).await?;
@@ -216,47 +216,47 @@ impl Demo<'_> {
     /// Kills a node of the first set for good. It is not the registry's leader, because a new one
     /// would make the spares wait again before they form a group.
     async fn lose_node(&mut self) -> Result<(), CliError> {
-        let view = cluster::settle(&mut self.testbed.nodes, "a stable store", |_| true).await?;
+        let view = cluster::settle(&mut self.cluster.nodes, "a stable store", |_| true).await?;
         let leader = view.leader(GroupId::Registry).map(|leader| leader.node);
         let node = view.registry.nodes_of(FIRST_SET).find(|node| Some(*node) != leader);
         let node = node.ok_or_else(|| check_failed("the first set has only one node"))?;
-        self.testbed.kill(&[node], &format!("for good: a spare waits for {DOWN_AFTER:?}"))?;
-        Ok(self.testbed.leave_dead(node).await?)
+        self.cluster.kill(&[node], &format!("for good: a spare waits for {DOWN_AFTER:?}"))?;
+        Ok(self.cluster.leave_dead(node).await?)
     }
 
     async fn restart_leader(&mut self, gid: Gid) -> Result<(), CliError> {
-        let killed = self.testbed.kill_leader(gid).await?;
+        let killed = self.cluster.kill_leader(gid).await?;
         self.pause().await;
-        self.testbed.restart(&[killed]).await?;
+        self.cluster.restart(&[killed]).await?;
         self.pause().await;
         Ok(())
     }
 
     async fn isolate_leader(&self, gid: Gid, role: &str) -> Result<(), CliError> {
-        let old = self.testbed.wait_for_leader(gid, None).await?;
+        let old = self.cluster.wait_for_leader(gid, None).await?;
         self.partition(Partition::Isolate(old), &format!("node {}, {role}", old.0));
-        let new = self.testbed.wait_for_leader(gid, Some(old)).await?;
-        self.testbed.recorder.mark(MarkKind::Leader, format!("node {} took over", new.0));
+        let new = self.cluster.wait_for_leader(gid, Some(old)).await?;
+        self.cluster.recorder.mark(MarkKind::Leader, format!("node {} took over", new.0));
         self.heal().await;
         Ok(())
     }
 
     fn record_view(&self, view: HealthyView) -> HealthyView {
-        self.testbed.recorder.mark(MarkKind::Leader, view.to_string());
+        self.cluster.recorder.mark(MarkKind::Leader, view.to_string());
         view
     }
 
     fn partition(&self, partition: Partition, description: &str) {
-        self.testbed.nodes.partition(partition);
-        self.testbed.recorder.mark(MarkKind::Cut, format!("cut off {description}"));
+        self.cluster.nodes.partition(partition);
+        self.cluster.recorder.mark(MarkKind::Cut, format!("cut off {description}"));
     }
 
     /// Ends the partition after a pause.
     async fn heal(&self) {
         self.pause().await;
-        self.testbed.nodes.partition(Partition::None);
-        self.testbed.recorder.end_mark("cut off");
-        self.testbed.recorder.log("healed the partition");
+        self.cluster.nodes.partition(Partition::None);
+        self.cluster.recorder.end_mark("cut off");
+        self.cluster.recorder.log("healed the partition");
     }
 
     async fn pause(&self) {

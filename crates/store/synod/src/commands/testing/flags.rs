@@ -20,7 +20,7 @@ pub(crate) enum StoreKind {
 
 /// The flags that `demo` and `chaos` share.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct TestbedFlags {
+pub(crate) struct ProcessClusterFlags {
     /// Run this many single-key clients. A sharded store also gets half as many transaction
     /// clients.
     #[arg(long, default_value_t = 16)]

@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, path::Path, pin::Pin};
 use anyhow::Context;
 use history_checker::Completion;
 use process_cluster::{
-    BankCounts, Check, Latencies, RunOptions, RunReport, Testbed, Topology, Workload,
+    BankCounts, Check, Latencies, ProcessCluster, RunOptions, RunReport, Topology, Workload,
     longest_outage,
 };
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    flags::{StoreKind, TestbedFlags},
+    flags::{ProcessClusterFlags, StoreKind},
     history_page::{self, CHECK_TIMEOUT},
 };
 use crate::{
@@ -73,25 +73,25 @@ pub async fn supervise(
 
 /// Configures the cluster of `demo` or `chaos` in `dir`, without starting it. A sharded store
 /// consists of `nodes` nodes of `synod start`.
-pub(crate) fn new_testbed(
+pub(crate) fn new_cluster(
     store: StoreKind,
     nodes: u16,
-    flags: &TestbedFlags,
+    flags: &ProcessClusterFlags,
     dir: &Path,
     can_partition: bool,
-) -> Result<Testbed, CliError> {
+) -> Result<ProcessCluster, CliError> {
     let topology = match store {
         StoreKind::Kv => Topology::Kv,
         StoreKind::Pb => Topology::PrimaryBackup { durable: true },
         StoreKind::Shard => Topology::Start(nodes),
     };
-    let TestbedFlags { clients, seed, max_outage, .. } = *flags;
-    Ok(Testbed::new(topology, RunOptions { clients, seed, max_outage, can_partition }, dir)?)
+    let ProcessClusterFlags { clients, seed, max_outage, .. } = *flags;
+    Ok(ProcessCluster::new(topology, RunOptions { clients, seed, max_outage, can_partition }, dir)?)
 }
 
 /// Writes the history and its page, and prints the verdict of `demo` or `chaos`.
 pub(crate) struct Reporter<'a> {
-    flags: &'a TestbedFlags,
+    flags: &'a ProcessClusterFlags,
     format: Format,
     history: Option<OutputFile>,
     html: Option<OutputFile>,
@@ -99,7 +99,7 @@ pub(crate) struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     /// Opens the output files. Call it before the run, so that a wrong path fails at once.
-    pub(crate) fn new(flags: &'a TestbedFlags, format: Format) -> Result<Self, CliError> {
+    pub(crate) fn new(flags: &'a ProcessClusterFlags, format: Format) -> Result<Self, CliError> {
         let history = flags.history.as_deref().map(OutputFile::open_beside_verdict).transpose()?;
         Ok(Self { flags, format, history, html: flags.html.open()? })
     }
@@ -107,12 +107,12 @@ impl<'a> Reporter<'a> {
     /// Stops the clients, runs all checks and prints the verdict. Fails if a check does.
     pub(crate) async fn finish(
         &self,
-        testbed: &mut Testbed,
+        cluster: &mut ProcessCluster,
         workload: Workload,
         command: &str,
     ) -> Result<(), CliError> {
-        let report = testbed.finish(workload).await?;
-        let seed = testbed.seed;
+        let report = cluster.finish(workload).await?;
+        let seed = cluster.seed;
         let command = format!("synod {command} --clients {} --seed {seed}", self.flags.clients);
         for Check { name, result, .. } in &report.checks {
             if let Err(error) = result {
@@ -122,11 +122,11 @@ impl<'a> Reporter<'a> {
 
         if let Some(file) = &self.history {
             file.write(|output| {
-                testbed.recorder.save(output, seed, &command).map_err(std::io::Error::other)
+                cluster.recorder.save(output, seed, &command).map_err(std::io::Error::other)
             })?;
         }
         if let Some(file) = &self.html {
-            let history = testbed.recorder.history(seed, &command);
+            let history = cluster.recorder.history(seed, &command);
             // On another thread, so that signals are still handled.
             let check = tokio::task::spawn_blocking(move || {
                 (history_checker::check(&history.operations, CHECK_TIMEOUT), history)
@@ -135,18 +135,18 @@ impl<'a> Reporter<'a> {
                 check.await.context("cannot check the history for its page")?;
             history_page::write(file, &history, &checked)?;
         }
-        self.print_verdict(testbed, &report, &command)
+        self.print_verdict(cluster, &report, &command)
     }
 
     /// Prints the results of the checks and the statistics of the run. Fails if a check has failed.
     fn print_verdict(
         &self,
-        testbed: &Testbed,
+        cluster: &ProcessCluster,
         report: &RunReport,
         command: &str,
     ) -> Result<(), CliError> {
         let has_passed = report.checks.iter().all(|check| check.result.is_ok());
-        let operations = testbed.recorder.operations();
+        let operations = cluster.recorder.operations();
         let period = &report.period;
         let summary = Summary {
             command,
@@ -158,9 +158,9 @@ impl<'a> Reporter<'a> {
         };
 
         let text = if self.format == Format::Json {
-            self.verdict_as_json(testbed, report, &summary).to_string()
+            self.verdict_as_json(cluster, report, &summary).to_string()
         } else {
-            self.verdict_as_text(testbed, report, &summary)
+            self.verdict_as_text(cluster, report, &summary)
         };
         let printed = output::print_line(text);
         if has_passed { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
@@ -168,7 +168,7 @@ impl<'a> Reporter<'a> {
 
     fn verdict_as_json(
         &self,
-        testbed: &Testbed,
+        cluster: &ProcessCluster,
         report: &RunReport,
         summary: &Summary<'_>,
     ) -> serde_json::Value {
@@ -180,7 +180,7 @@ impl<'a> Reporter<'a> {
         let is_dir_kept = self.flags.dir.is_some() || !summary.has_passed;
         json!({
             "verdict": pass_or_fail(summary.has_passed),
-            "seed": testbed.seed,
+            "seed": cluster.seed,
             "ops": summary.ops,
             "unknown": summary.unknown,
             "max_unavailable_ms": summary.outage_ms,
@@ -195,15 +195,15 @@ impl<'a> Reporter<'a> {
             "transfers": report.bank_counts.map(|counts| counts.transfers),
             "interactive_transfers": report.bank_counts.map(|counts| counts.interactive_transfers),
             "audits": report.bank_counts.map(|counts| counts.audits),
-            "moves": testbed.moves,
+            "moves": cluster.moves,
             "repeat": summary.command,
-            "dir": is_dir_kept.then(|| testbed.nodes.dir.to_string_lossy()),
+            "dir": is_dir_kept.then(|| cluster.nodes.dir.to_string_lossy()),
         })
     }
 
     fn verdict_as_text(
         &self,
-        testbed: &Testbed,
+        cluster: &ProcessCluster,
         report: &RunReport,
         summary: &Summary<'_>,
     ) -> String {
@@ -220,7 +220,7 @@ impl<'a> Reporter<'a> {
 
         let Summary { command, has_passed, ops, unknown, outage_ms, seconds } = *summary;
         let clients = self.flags.clients;
-        let seed = testbed.seed;
+        let seed = cluster.seed;
         lines.push(format!("  to repeat: {command}"));
         lines.push(format!(
             "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \

@@ -13,7 +13,7 @@ use futures_util::{FutureExt, future::join_all};
 use history_checker::{
     Invocation, Operation, ReturnValue, StepKind, TxnStep, TxnVerdict, check_serializable,
 };
-use process_cluster::{Connections, RunOptions, Testbed, Topology, cluster};
+use process_cluster::{Connections, ProcessCluster, RunOptions, Topology, cluster};
 use protocol::Rng;
 use serde_json::{Value, json};
 use tokio::time::{interval, sleep};
@@ -126,8 +126,8 @@ impl Run {
 }
 
 /// Moves a shard with lists and kills a leader, again and again.
-async fn cause_faults(testbed: &mut Testbed, rounds: u64) {
-    let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
+async fn cause_faults(cluster: &mut ProcessCluster, rounds: u64) {
+    let Connections::Shard(store) = cluster.connections.clone() else { panic!("a sharded store") };
     let mut master = cluster::master_client(store.shardkv());
     let mut ticks = interval(KILL_INTERVAL);
     for round in 0..rounds {
@@ -137,8 +137,8 @@ async fn cause_faults(testbed: &mut Testbed, rounds: u64) {
         let groups: Vec<_> = map.groups.keys().copied().collect();
         let other = groups.iter().find(|gid| **gid != map.owner(shard)).unwrap();
         let moved = master.move_shard(shard, *other).await;
-        let killed = testbed.kill_leader(groups[round as usize % 2]).await.unwrap();
-        testbed.restart(&[killed]).await.unwrap();
+        let killed = cluster.kill_leader(groups[round as usize % 2]).await.unwrap();
+        cluster.restart(&[killed]).await.unwrap();
         cluster::wait_until_installed(store.shardkv(), moved.unwrap()).await.unwrap();
     }
 }
@@ -149,22 +149,22 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
     let dir = tempdir();
     let options =
         RunOptions { clients: 1, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
-    let mut testbed = Testbed::new(Topology::Start(6), options, dir.path()).unwrap();
-    testbed.nodes = testbed.nodes.with_program(Path::new(synod_path()));
+    let mut cluster = ProcessCluster::new(Topology::Start(6), options, dir.path()).unwrap();
+    cluster.nodes = cluster.nodes.with_program(Path::new(synod_path()));
     let test = async {
-        let _workload = testbed.start(LISTS).await.unwrap();
-        testbed.wait_for_groups(2).await.unwrap();
-        let gateways = [(); 2].map(|()| start_gateway(&testbed.nodes.client_addr()));
-        let seed = testbed.seed;
+        let _workload = cluster.start(LISTS).await.unwrap();
+        cluster.wait_for_groups(2).await.unwrap();
+        let gateways = [(); 2].map(|()| start_gateway(&cluster.nodes.client_addr()));
+        let seed = cluster.seed;
         let run = Run {
-            nodes: testbed.nodes.client_addr(),
+            nodes: cluster.nodes.client_addr(),
             addrs: gateways.each_ref().map(|(_, addr)| *addr),
             started_at: Instant::now(),
             is_over: false.into(),
             history: RefCell::default(),
         };
         let faults = async {
-            Box::pin(cause_faults(&mut testbed, if simulator::is_soak() { 30 } else { 6 })).await;
+            Box::pin(cause_faults(&mut cluster, if simulator::is_soak() { 30 } else { 6 })).await;
             run.is_over.set(true);
         };
         let counters = join_all(COUNTERS.map(|(command, key)| run.count(command, key)));
