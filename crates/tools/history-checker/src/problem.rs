@@ -206,7 +206,7 @@ impl<'a> Problem<'a> {
             return true;
         }
 
-        // Otherwise appends must complete the value, after a delete or a write of one of its prefixes.
+        // Otherwise appends must complete the value, after a delete or a write of a prefix.
         let KeyState::Prefix(value) = expected else { return false };
         if !self.has_appends {
             return false;

@@ -288,8 +288,8 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Checks that each read is a prefix of the longest one, and does not end with the reader's own
-    /// later append or with an intermediate one.
+    /// Checks that each read is a prefix of the longest one. A read must also not end with the
+    /// reader's own later append, or with an intermediate one.
     fn check_reads(&self) -> Result<(), Anomaly> {
         for ListRead { txn, key, observed } in &self.reads {
             let reader = self.txns[*txn];
@@ -320,8 +320,8 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Checks that the longest list of each key has no unwritten, aborted or duplicate element, and
-    /// has the appends of each transaction together and in order.
+    /// Checks that the longest list of each key has no unwritten, aborted or duplicate element. It
+    /// must also have the appends of each transaction together and in order.
     fn check_lists(&self) -> Result<(), Anomaly> {
         for (key, list) in &self.lists {
             for (index, element) in list.iter().enumerate() {
@@ -375,8 +375,8 @@ impl<'a> Checker<'a> {
         unobserved
     }
 
-    /// Returns the edges that leave each node. The transactions come first, then one node per return
-    /// time.
+    /// Returns the edges that leave each node. The transactions come first, then one node per
+    /// return time.
     fn dependency_graph(&self) -> Vec<Vec<Edge>> {
         let mut edges = vec![Vec::new(); self.txns.len()];
         let mut add = |from: usize, to, dependency| edges[from].push(Edge { to, dependency });
@@ -470,8 +470,8 @@ impl<'a> Checker<'a> {
 /// not the verdict.
 const MAX_EXTRA_STARTS: usize = 64;
 
-/// Returns a short cycle, or `None` if the graph is acyclic. The first `txns` nodes are transactions,
-/// and the rest are return times.
+/// Returns a short cycle, or `None` if the graph is acyclic. The first `txns` nodes are
+/// transactions, and the rest are return times.
 fn find_cycle(edges: &[Vec<Edge>], txns: usize) -> Option<Vec<Hop>> {
     let nodes = edges.len();
 

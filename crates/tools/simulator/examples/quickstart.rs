@@ -41,7 +41,7 @@ impl Core for Counter {
     }
 }
 
-/// A client that sends requests to three nodes in turn, and checks each reply against the node's disk.
+/// A client that sends requests to three nodes in turn. Each reply is checked against the disk.
 struct CounterSystem {
     requests: u64,
     replies: u64,

@@ -106,7 +106,7 @@ impl<S: SystemUnderTest> World<S> {
         self.begin_explanation();
         let result = panic::catch_unwind(AssertUnwindSafe(|| self.handle(entry)));
 
-        // The event in which the run fails gets a frame even if it is routine or has no explanation.
+        // The failing event gets a frame even if it is routine or has no explanation.
         let has_failed = !matches!(result, Ok(Ok(_)));
         match self.explain() {
             Some(event) if has_failed || !event.is_routine => self.record(event),
