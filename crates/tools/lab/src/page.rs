@@ -7,18 +7,18 @@ use serde_json::{Value, json};
 use crate::{Script, session::Violation};
 
 macro_rules! files {
-    ($($path:literal),*) => { [$(($path, include_str!(concat!("../../", $path)))),*] };
+    ($($path:literal),*) => { [$(($path, include_str!(concat!("../../../", $path)))),*] };
 }
 
-/// The player's files by their paths in `crates/tools`, in the order in which the page loads them.
+/// The player's files by their paths in `crates`, in the order in which the page loads them.
 pub(crate) const FILES: [(&str, &str); 7] = files![
-    "history-checker/src/timeline/theme.css",
-    "lab/page/lab.css",
-    "lab/page/layout.js",
-    "lab/page/stage.js",
-    "lab/page/panels.js",
-    "lab/page/timeline.js",
-    "lab/page/player.js"
+    "tools/history-checker/src/timeline/theme.css",
+    "tools/lab/page/lab.css",
+    "tools/lab/page/layout.js",
+    "tools/lab/page/stage.js",
+    "tools/lab/page/panels.js",
+    "tools/lab/page/timeline.js",
+    "tools/lab/page/player.js"
 ];
 
 /// Where a page finds the player.
@@ -26,7 +26,7 @@ pub(crate) const FILES: [(&str, &str); 7] = files![
 pub enum Assets {
     /// In the page itself.
     Inline,
-    /// In `../../crates/tools`, as seen from `docs/lab`.
+    /// In `../../crates`, as seen from `docs/lab`.
     Linked,
 }
 
@@ -118,9 +118,9 @@ pub(crate) fn document(data: &str, assets: Assets) -> String {
         (Assets::Inline, true) => format!("<style>\n{text}</style>\n"),
         (Assets::Inline, false) => format!("<script>\n{text}</script>\n"),
         (Assets::Linked, true) => {
-            format!("<link rel=\"stylesheet\" href=\"../../crates/tools/{path}\">\n")
+            format!("<link rel=\"stylesheet\" href=\"../../crates/{path}\">\n")
         }
-        (Assets::Linked, false) => format!("<script src=\"../../crates/tools/{path}\"></script>\n"),
+        (Assets::Linked, false) => format!("<script src=\"../../crates/{path}\"></script>\n"),
     };
 
     // No value can end the element that holds the data.

@@ -94,6 +94,19 @@ fn only_local_pages_get_only_source_files_and_chapters() {
 }
 
 #[test]
+fn files_that_the_page_links_are_served() {
+    let lab = Lab::start(&[]);
+    let (_, page) = lab.request("GET /", "localhost", "");
+    let links = page.split("\"../..").skip(1);
+    let paths: Vec<&str> = links.filter_map(|rest| rest.split('"').next()).collect();
+
+    assert!(paths.iter().any(|path| path.ends_with("player.js")), "{page}");
+    for path in paths {
+        assert_eq!(lab.request(&format!("GET {path}"), "localhost", "").0, "200", "{path}");
+    }
+}
+
+#[test]
 fn unknown_layer_is_refused_with_the_layers_of_the_course() {
     let output = lab_command(Path::new(REPOSITORY)).arg("raft").output().unwrap();
     let error = String::from_utf8(output.stderr).unwrap();
