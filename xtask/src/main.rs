@@ -89,7 +89,7 @@ enum Command {
     TestAll(test_all::Options),
     /// Check the formatting, and run `tidy`, clippy and rustdoc.
     Lint,
-    /// Check crate dependencies, file lengths, imports, links, quotes, figures, exercises and doc comments.
+    /// Check crate dependencies, file lengths, imports, packed lets, links, quotes, figures, exercises and doc comments.
     Tidy,
     /// Build the book with the API docs and the lab into `target/book`. Needs `mdbook`.
     Book,
