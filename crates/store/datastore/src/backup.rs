@@ -30,8 +30,11 @@ use table::{Entry, Version};
 use txn2pc::TxnId;
 
 use crate::{
-    BackupCommand, BackupId, BackupQuery, BackupReply, Command, ImageQuery, Inventory, Query,
-    ShardCopy, store::backup::MAX_TXNS_PER_QUERY,
+    Command, Query,
+    store::backup::{
+        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory,
+        MAX_TXNS_PER_QUERY, ShardCopy,
+    },
 };
 
 /// What is known of a backup before it is downloaded.
@@ -69,6 +72,7 @@ pub enum BackupRequest {
     Query(Query),
 }
 
+/// What the present round asks for. The stages follow each other in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Inventory,
@@ -97,6 +101,20 @@ impl OpenTxn {
     }
 }
 
+/// The copy of a shard that the backup takes, and the group whose image has it.
+#[derive(Clone, Debug)]
+struct Source {
+    gid: Gid,
+    copy: ShardCopy,
+}
+
+/// One read of a group's image.
+#[derive(Clone, Debug)]
+struct Read {
+    shard: ShardId,
+    query: ImageQuery,
+}
+
 /// One attempt at a backup. It works in rounds: send all [`requests`](Self::requests) at once, and
 /// pass all their replies to [`on_replies`](Self::on_replies).
 #[derive(Clone, Debug)]
@@ -107,12 +125,12 @@ pub struct BackupDriver {
     /// At first all groups that may have a shard, and then those that have answered.
     groups: Vec<Gid>,
     stage: Stage,
-    /// The group whose image has each shard.
-    sources: Vec<(Gid, ShardCopy)>,
+    /// The source of each shard.
+    sources: Vec<Source>,
     open_txns: BTreeMap<TxnId, OpenTxn>,
     /// The reads that remain in this stage. All groups are read at once, because one that is not read
     /// for a while frees its image.
-    reads: BTreeMap<Gid, VecDeque<(ShardId, ImageQuery)>>,
+    reads: BTreeMap<Gid, VecDeque<Read>>,
 }
 
 impl BackupDriver {
@@ -120,10 +138,16 @@ impl BackupDriver {
     /// `nonce` must be random outside a simulation.
     #[must_use]
     pub fn new(groups: Vec<Gid>, shards: u16, pause_limit: Duration, nonce: u64) -> Self {
-        let id = BackupId { number: 0, nonce };
-        let stage = Stage::Inventory;
-        let (sources, open_txns, reads) = Default::default();
-        Self { id, pause_limit, shards, groups, stage, sources, open_txns, reads }
+        Self {
+            id: BackupId { number: 0, nonce },
+            pause_limit,
+            shards,
+            groups,
+            stage: Stage::Inventory,
+            sources: Vec::new(),
+            open_txns: BTreeMap::new(),
+            reads: BTreeMap::new(),
+        }
     }
 
     /// Returns the requests of this round, at most one for each group. None are left at the end.
@@ -135,9 +159,13 @@ impl BackupDriver {
             Stage::Pause => self.command(BackupCommand::Pause(self.id, self.pause_limit)),
             Stage::Resume => self.command(BackupCommand::Resume(self.id)),
             Stage::Prepared | Stage::Committed | Stage::Keys => {
-                let first = self.reads.iter().map(|(gid, reads)| (*gid, reads[0].clone()));
-                let image = |(shard, read)| query(BackupQuery::Image(self.id, shard, read));
-                first.map(|(gid, read)| (gid, image(read))).collect()
+                let mut requests = Vec::new();
+                for (&gid, reads) in &self.reads {
+                    let read = reads[0].clone();
+                    requests
+                        .push((gid, query(BackupQuery::Image(self.id, read.shard, read.query))));
+                }
+                requests
             }
         }
     }
@@ -169,10 +197,14 @@ impl BackupDriver {
             Stage::Prepared | Stage::Committed | Stage::Keys => {
                 for (gid, mut reads) in std::mem::take(&mut self.reads) {
                     entries.extend(self.on_read(&mut reads, replies.remove(&gid))?);
-                    self.reads.extend((!reads.is_empty()).then_some((gid, reads)));
+                    if !reads.is_empty() {
+                        self.reads.insert(gid, reads);
+                    }
                 }
             }
         }
+
+        // A stage may have nothing to read, so one reply can end two stages.
         if self.reads.is_empty() && self.stage == Stage::Prepared {
             self.begin_reads(Stage::Committed);
         }
@@ -185,10 +217,12 @@ impl BackupDriver {
     /// Returns the summary, once only the keys remain to be read.
     #[must_use]
     pub fn summary(&self) -> Option<BackupSummary> {
-        let copies = || self.sources.iter().map(|(_, copy)| copy);
-        let last_version =
-            copies().map(|copy| copy.last_version).max().filter(|_| self.stage == Stage::Keys)?;
-        Some(BackupSummary { keys: copies().map(|copy| copy.keys).sum(), last_version })
+        if self.stage != Stage::Keys {
+            return None;
+        }
+        let copies = self.sources.iter().map(|source| source.copy);
+        let last_version = copies.clone().map(|copy| copy.last_version).max()?;
+        Some(BackupSummary { keys: copies.map(|copy| copy.keys).sum(), last_version })
     }
 
     /// Returns the requests that end the pauses and free the images. Their replies do not matter.
@@ -202,9 +236,12 @@ impl BackupDriver {
 
     /// Goes on with the groups that answer, unless a silent one may be needed for a shard.
     fn on_inventories(&mut self, found: &BTreeMap<Gid, Inventory>) -> Result<(), BackupFailed> {
+        // If all groups have answered, a missing shard may still arrive before the pause.
         if choose_sources(found, self.shards).is_err() {
             self.require_all("does not answer", |gid| found.contains_key(gid))?;
         }
+
+        // A group pauses only for a higher id than it has seen.
         let highest = found.values().map(|inventory| inventory.last_backup.number).max();
         self.id.number = highest.unwrap_or(0).saturating_add(1);
         self.groups = found.keys().copied().collect();
@@ -212,67 +249,81 @@ impl BackupDriver {
         Ok(())
     }
 
+    /// Enters a stage that reads the images, and queues its first reads.
     fn begin_reads(&mut self, stage: Stage) {
         self.stage = stage;
-        for &(gid, ShardCopy { shard, keys, has_prepared, .. }) in &self.sources {
-            let txns = |is_selected: &dyn Fn(&OpenTxn) -> bool| {
-                let selected = self.open_txns.iter().filter(|(_, txn)| is_selected(txn));
-                selected.map(|(id, _)| *id).collect::<Vec<_>>()
-            };
-            let reads = match stage {
-                Stage::Prepared if has_prepared => vec![ImageQuery::Prepared(TxnId::NONE)],
-                Stage::Committed => {
-                    let unknown = txns(&|txn| txn.unprepared().any(|other| other == shard));
-                    let parts = unknown.chunks(MAX_TXNS_PER_QUERY);
-                    parts.map(|txns| ImageQuery::Committed(txns.to_vec())).collect()
-                }
-                Stage::Keys if keys > 0 || has_prepared => {
-                    let committed =
-                        txns(&|it| it.prepared_in.contains(&shard) && it.is_committed());
-                    vec![ImageQuery::Keys(Bytes::new(), BTreeSet::from_iter(committed))]
-                }
-                _ => Vec::new(),
-            };
-            for read in reads {
-                self.reads.entry(gid).or_default().push_back((shard, read));
+        for &Source { gid, copy } in &self.sources {
+            for query in self.first_queries(copy) {
+                self.reads.entry(gid).or_default().push_back(Read { shard: copy.shard, query });
             }
         }
+    }
+
+    /// Returns the queries with which the present stage begins to read one shard.
+    fn first_queries(&self, copy: ShardCopy) -> Vec<ImageQuery> {
+        let shard = copy.shard;
+        match self.stage {
+            Stage::Prepared if copy.has_prepared => vec![ImageQuery::Prepared(TxnId::NONE)],
+            // A participant in which a transaction is not prepared may have committed it already.
+            Stage::Committed => {
+                let unknown: Vec<_> = self
+                    .open_txns_where(|txn| txn.unprepared().any(|other| other == shard))
+                    .collect();
+                let parts = unknown.chunks(MAX_TXNS_PER_QUERY);
+                parts.map(|txns| ImageQuery::Committed(txns.to_vec())).collect()
+            }
+            // A shard without keys may get some from a prepared transaction.
+            Stage::Keys if copy.keys > 0 || copy.has_prepared => {
+                let committed = self
+                    .open_txns_where(|txn| txn.prepared_in.contains(&shard) && txn.is_committed());
+                vec![ImageQuery::Keys(Bytes::new(), committed.collect())]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn open_txns_where(&self, condition: impl Fn(&OpenTxn) -> bool) -> impl Iterator<Item = TxnId> {
+        self.open_txns.iter().filter(move |(_, txn)| condition(txn)).map(|(id, _)| *id)
     }
 
     /// Handles the reply to the first of a group's `reads`, and replaces it by its continuation.
     fn on_read(
         &mut self,
-        reads: &mut VecDeque<(ShardId, ImageQuery)>,
+        reads: &mut VecDeque<Read>,
         reply: Option<BackupReply>,
     ) -> Result<Vec<(Bytes, Entry)>, BackupFailed> {
-        let (shard, read) = reads.pop_front().expect("a group without reads is not asked");
-        let (next, entries) = match (read, reply) {
+        let Read { shard, query } = reads.pop_front().expect("a group without reads is not asked");
+        match (query, reply) {
             (ImageQuery::Prepared(_), Some(BackupReply::Prepared(txns))) => {
-                let next = txns.last().map(|(id, _)| ImageQuery::Prepared(*id));
+                if let Some(&(last, _)) = txns.last() {
+                    reads.push_front(Read { shard, query: ImageQuery::Prepared(last) });
+                }
                 for (id, participants) in txns {
                     let txn = self.open_txns.entry(id).or_default();
                     txn.participants = participants;
                     txn.prepared_in.insert(shard);
                 }
-                (next, Vec::new())
+                Ok(Vec::new())
             }
             (ImageQuery::Committed(_), Some(BackupReply::Committed(txns))) => {
                 for id in txns {
-                    self.open_txns.entry(id).and_modify(|txn| txn.is_committed_somewhere = true);
+                    if let Some(txn) = self.open_txns.get_mut(&id) {
+                        txn.is_committed_somewhere = true;
+                    }
                 }
-                (None, Vec::new())
+                Ok(Vec::new())
             }
             (ImageQuery::Keys(_, committed), Some(BackupReply::Keys(page))) => {
-                (page.next.map(|start| ImageQuery::Keys(start, committed)), page.entries)
+                if let Some(start) = page.next {
+                    reads.push_front(Read { shard, query: ImageQuery::Keys(start, committed) });
+                }
+                Ok(page.entries)
             }
-            _ => return Err(BackupFailed::ImageLost),
-        };
-        for next in next {
-            reads.push_front((shard, next));
+            _ => Err(BackupFailed::ImageLost),
         }
-        Ok(entries)
     }
 
+    /// Fails unless each group `is_ok`. `failure` continues the name of the first that is not.
     fn require_all(&self, failure: &str, is_ok: impl Fn(&Gid) -> bool) -> Result<(), BackupFailed> {
         match self.groups.iter().find(|gid| !is_ok(gid)) {
             Some(gid) => Err(BackupFailed::NoCommonMoment(format!("{gid} {failure}"))),
@@ -289,12 +340,15 @@ impl BackupDriver {
     }
 }
 
+/// Returns those of the replies that are inventories.
 fn inventories(replies: BTreeMap<Gid, BackupReply>) -> BTreeMap<Gid, Inventory> {
-    let inventory = |(gid, reply)| match reply {
-        BackupReply::Inventory(inventory) => Some((gid, inventory)),
-        _ => None,
-    };
-    replies.into_iter().filter_map(inventory).collect()
+    let mut inventories = BTreeMap::new();
+    for (gid, reply) in replies {
+        if let BackupReply::Inventory(inventory) = reply {
+            inventories.insert(gid, inventory);
+        }
+    }
+    inventories
 }
 
 /// Returns the current copy of each shard, in the order of the shards.
@@ -304,20 +358,25 @@ fn inventories(replies: BTreeMap<Gid, BackupReply>) -> BTreeMap<Gid, Inventory> 
 fn choose_sources(
     groups: &BTreeMap<Gid, Inventory>,
     shards: u16,
-) -> Result<Vec<(Gid, ShardCopy)>, BackupFailed> {
-    let is_current = |copy: &&ShardCopy| {
-        copy.frozen_for.is_none_or(|(to, config)| {
-            groups.get(&to).is_some_and(|to| to.incoming.contains(&(copy.shard, config)))
-        })
-    };
+) -> Result<Vec<Source>, BackupFailed> {
     let mut current = BTreeMap::new();
-    for (gid, inventory) in groups {
-        current
-            .extend(inventory.copies.iter().filter(is_current).map(|it| (it.shard, (*gid, *it))));
+    for (&gid, inventory) in groups {
+        for &copy in &inventory.copies {
+            let is_current = copy.frozen_for.is_none_or(|(to, config)| {
+                groups.get(&to).is_some_and(|owner| owner.incoming.contains(&(copy.shard, config)))
+            });
+            if is_current {
+                current.insert(copy.shard, Source { gid, copy });
+            }
+        }
     }
-    let missing = |shard| BackupFailed::NoCommonMoment(format!("no group had {shard}"));
-    (0..shards)
-        .map(ShardId)
-        .map(|shard| current.remove(&shard).ok_or_else(|| missing(shard)))
-        .collect()
+
+    let mut sources = Vec::new();
+    for shard in (0..shards).map(ShardId) {
+        let Some(source) = current.remove(&shard) else {
+            return Err(BackupFailed::NoCommonMoment(format!("no group had {shard}")));
+        };
+        sources.push(source);
+    }
+    Ok(sources)
 }

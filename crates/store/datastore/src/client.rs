@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::try_join_all;
 use shardkv::{ShardId, layer::Request};
 
-use crate::{Command, Connections, Error, KeyRange, Response, ShardCommand, Version};
+use crate::{Command, Connections, Error, KeyRange, Response, Version, request::ShardCommand};
 pub use backup::Backup;
 
 /// The pause before shards that were not where they were expected are asked for again.
@@ -79,12 +79,15 @@ impl Client {
         if !range.is_within_limits() {
             return Err(Error::TooLarge);
         }
+
+        // All keys that begin with the same complete hash tag are in one shard.
         let map = self.shardkv().fixed_map().await?;
-        let tagged = map.scheme.deciding_prefix(&range.start);
-        Ok(match tagged.map(|prefix| KeyRange::prefix(range.start.slice_ref(prefix))) {
-            Some(tagged) if tagged.covers(range) => vec![map.shard_of(&range.start)],
-            _ => map.shards().map(|(shard, _)| shard).collect(),
-        })
+        if let Some(prefix) = map.scheme.deciding_prefix(&range.start)
+            && KeyRange::prefix(range.start.slice_ref(prefix)).covers(range)
+        {
+            return Ok(vec![map.shard_of(&range.start)]);
+        }
+        Ok(map.shards().map(|(shard, _)| shard).collect())
     }
 
     /// Applies `command` to each of `shards` at its owner, and returns their latest versions.
@@ -94,7 +97,8 @@ impl Client {
         command: impl Fn(Vec<ShardId>) -> Command,
     ) -> Result<BTreeMap<ShardId, Version>, Error> {
         let mut versions = BTreeMap::new();
-        let request = |shards: Vec<_>| ShardCommand(shards.clone(), command(shards));
+        let request =
+            |shards: Vec<_>| ShardCommand { shards: shards.clone(), command: command(shards) };
         let on_reply = |asked: &[ShardId], reply| {
             let Response::LastVersions(served) = reply else { return None };
             versions.extend(served);
@@ -120,6 +124,7 @@ async fn ask_owners<R: Request>(
     loop {
         let send = |set: &Vec<_>| client.request(request(set.clone()), deadline);
         let replies = try_join_all(sets.iter().map(send)).await?;
+
         // Unserved shards stay apart from others, so that their next reply is a `WrongGroup`,
         // from which the clerk learns the owner.
         for (set, reply) in std::mem::take(&mut sets).into_iter().zip(replies) {
@@ -129,6 +134,7 @@ async fn ask_owners<R: Request>(
             };
             sets.extend(client.group_by_owner(&unserved));
         }
+
         let Some(shard) = sets.iter().flatten().next() else { return Ok(()) };
         if client.environment().now() >= deadline {
             return Err(Error::Unreachable(format!(": no group that answers serves {shard}")));

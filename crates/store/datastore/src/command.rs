@@ -10,7 +10,7 @@ use table::{Page, Scan, Timestamp, Version};
 use txn2pc::TxnId;
 
 use crate::{
-    BackupCommand, BackupQuery, BackupReply,
+    store::backup::{BackupCommand, BackupQuery, BackupReply},
     watch::{Changes, ChangesQuery},
 };
 

@@ -77,6 +77,3 @@ pub mod internals {
     pub use crate::store::expiry::MAX_KEYS_PER_TICK;
     pub use crate::store::scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler};
 }
-
-// Within this crate, these names have short paths too.
-use internals::*;

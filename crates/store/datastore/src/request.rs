@@ -7,17 +7,24 @@ use shardkv::{
     layer::{OpenRequests, Request, Route, Verdict},
 };
 
-use crate::{BackupReply, BackupRequest, Command, Query, QueryResult, Response};
+use crate::{
+    Command, Query, QueryResult, Response, backup::BackupRequest, store::backup::BackupReply,
+};
 
-/// An idempotent command for the presumed owner of these shards.
+/// An idempotent command for the presumed owner of some shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShardCommand(pub Vec<ShardId>, pub Command);
+pub struct ShardCommand {
+    /// The shards.
+    pub shards: Vec<ShardId>,
+    /// The command.
+    pub command: Command,
+}
 
 impl Request for ShardCommand {
     type Reply = Response;
 
     fn route(&self) -> Route {
-        Route::EachOf(self.0.clone())
+        Route::EachOf(self.shards.clone())
     }
 
     fn is_command(&self) -> bool {
@@ -25,7 +32,7 @@ impl Request for ShardCommand {
     }
 
     fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
-        Some(self.1.to_bytes())
+        Some(self.command.to_bytes())
     }
 
     fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Response)> {
@@ -36,15 +43,20 @@ impl Request for ShardCommand {
     }
 }
 
-/// A query for the presumed owner of these shards.
+/// A query for the presumed owner of some shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShardQuery(pub Vec<ShardId>, pub Query);
+pub struct ShardQuery {
+    /// The shards.
+    pub shards: Vec<ShardId>,
+    /// The query.
+    pub query: Query,
+}
 
 impl Request for ShardQuery {
     type Reply = QueryResult;
 
     fn route(&self) -> Route {
-        Route::AllOf(self.0.clone())
+        Route::AllOf(self.shards.clone())
     }
 
     fn is_command(&self) -> bool {
@@ -52,7 +64,7 @@ impl Request for ShardQuery {
     }
 
     fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
-        Some(self.1.to_bytes())
+        Some(self.query.to_bytes())
     }
 
     fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
@@ -64,26 +76,29 @@ impl Request for ShardQuery {
     }
 
     fn may_wait(&self) -> bool {
-        matches!(self.1, Query::Scan(..))
+        matches!(self.query, Query::Scan(..))
     }
 }
 
-/// A request of a backup for this group.
-pub(crate) struct BackupCall(pub(crate) Gid, pub(crate) BackupRequest);
+/// A request of a backup for one group.
+pub(crate) struct BackupCall {
+    pub(crate) gid: Gid,
+    pub(crate) request: BackupRequest,
+}
 
 impl Request for BackupCall {
     type Reply = BackupReply;
 
     fn route(&self) -> Route {
-        Route::Group(self.0)
+        Route::Group(self.gid)
     }
 
     fn is_command(&self) -> bool {
-        matches!(self.1, BackupRequest::Command(_))
+        matches!(self.request, BackupRequest::Command(_))
     }
 
     fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
-        Some(match &self.1 {
+        Some(match &self.request {
             BackupRequest::Command(command) => command.to_bytes(),
             BackupRequest::Query(query) => query.to_bytes(),
         })

@@ -26,7 +26,7 @@ use shardkv::{Gid, Group, ShardId, layer::TableUpdate};
 use table::Timestamp;
 use txn2pc::{Participant, layer::ShardTxns};
 
-use crate::{Command, LAYER, Query, QueryResult, Response, StoreScheduler};
+use crate::{Command, LAYER, Query, QueryResult, Response, store::scheduler::StoreScheduler};
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
 const SNAPSHOT_VERSION: u8 = 0x23;
@@ -110,7 +110,10 @@ impl<P: Lower> StateMachine for Store<P> {
             }
             Command::Txn2pc(command) => P::validate_command(caller, command)?,
         }
-        if command.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
+        if !command.is_within_limits() {
+            return Err(TooLarge.into());
+        }
+        Ok(())
     }
 
     fn validate_query(caller: Caller, query: &Query) -> Result<(), InvalidRequest> {
@@ -119,7 +122,10 @@ impl<P: Lower> StateMachine for Store<P> {
             Query::Backup(_) => caller.require(Role::Admin)?,
             Query::Txn2pc(query) => P::validate_query(caller, query)?,
         }
-        if query.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
+        if !query.is_within_limits() {
+            return Err(TooLarge.into());
+        }
+        Ok(())
     }
 
     fn cached_response(&self, command: &Command) -> Option<Response> {
@@ -151,9 +157,13 @@ impl<P: Lower> StateMachine for Store<P> {
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        let own = (self.history_bytes() as u64 > max_bytes).then_some(Command::Shrink(max_bytes));
-        let lower = || self.participant.shrink_command(max_bytes).map(Command::Txn2pc);
-        own.or_else(lower).filter(|_| !self.is_paused())
+        if self.is_paused() {
+            None
+        } else if self.history_bytes() as u64 > max_bytes {
+            Some(Command::Shrink(max_bytes))
+        } else {
+            self.participant.shrink_command(max_bytes).map(Command::Txn2pc)
+        }
     }
 
     fn checksum(&self) -> Option<u64> {
@@ -203,8 +213,12 @@ impl Store {
 impl<P: Lower> Store<P> {
     /// Wraps a participant that was [created](Participant::below) for this layer.
     pub fn wrap(participant: P) -> Self {
-        let (now, history_budget, backup) = Default::default();
-        Self { participant, now, history_budget, backup }
+        Self {
+            participant,
+            now: None,
+            history_budget: watch::HistoryBudget::default(),
+            backup: backup::BackupState::default(),
+        }
     }
 
     /// Returns the wrapped participant.
@@ -224,6 +238,7 @@ impl<P: Lower> Store<P> {
         self.participant.borrow_mut().skip_versions();
     }
 
+    /// Applies a command of a lower layer, after deleting those of its keys that are due.
     fn pass_down(&mut self, command: txn2pc::Command) -> txn2pc::Response {
         use txn2pc::Command::{Exec, Prepare};
         if let Exec { leader_time, body, .. } | Prepare { leader_time, body, .. } = &command {
@@ -231,10 +246,13 @@ impl<P: Lower> Store<P> {
             self.delete_due_keys(body.keys());
         }
         self.delete_due_keys(command.written_key());
+
         let incoming = command.incoming_shard().filter(|shard| !self.group().is_serving(*shard));
         let response = self.participant.apply(command);
-        if let Some(arrived) =
-            incoming.and_then(|shard| self.participant.borrow().group().serving(shard))
+
+        // If the command has completed a shard, the shard brings its history and its deadlines along.
+        if let Some(shard) = incoming
+            && let Some(arrived) = self.participant.borrow().group().serving(shard)
         {
             self.history_budget.growth += watch::history_bytes(arrived);
             if expiry::has_deadlines(arrived) {
@@ -250,6 +268,7 @@ impl<P: Lower> Store<P> {
         if let Some(hints) = self.group().wrong_group_for_all(shards) {
             return Response::WrongGroup(hints);
         }
+
         for shard in shards {
             self.participant.borrow_mut().update_table(*shard, update);
         }

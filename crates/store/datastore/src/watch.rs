@@ -57,6 +57,7 @@ impl ChangesQuery {
         let mut reply = Changes::default();
         let mut count = 0;
         let mut bytes = 0;
+
         for &(shard, after) in &self.after {
             let Some(table) = table(shard) else {
                 reply.moved.push(shard);
@@ -66,16 +67,18 @@ impl ChangesQuery {
                 reply.is_compacted = true;
                 continue;
             };
+            // A full reply still reports each shard that has moved or lost its history.
             if reply.is_partial {
                 continue;
             }
+
             let mut examined = after;
             for change in changes {
                 if count == MAX_EXAMINED_CHANGES || bytes >= MAX_REPLY_BYTES {
                     reply.is_partial = true;
                     break;
                 }
-                count = count + 1;
+                count += 1;
                 examined = change.version;
                 if self.range.contains(&change.key) {
                     bytes += change.size();

@@ -10,7 +10,7 @@ use shardkv::{
 };
 
 use super::{BackupDriver, BackupError, BackupRequest};
-use crate::{BackupReply, Entry, Error};
+use crate::{Entry, Error, store::backup::BackupReply};
 
 /// The keys that a round has read, or `None` after the last round.
 pub(crate) type RoundResult = Result<Option<Vec<(Bytes, Entry)>>, BackupError>;
@@ -30,8 +30,14 @@ pub(crate) struct Rounds {
 
 impl Rounds {
     pub(crate) fn new(driver: BackupDriver) -> Self {
-        let (pending, replies, denied, page, end) = Default::default();
-        Self { driver, pending, replies, denied, page, end }
+        Self {
+            driver,
+            pending: PendingCalls::default(),
+            replies: BTreeMap::new(),
+            denied: None,
+            page: None,
+            end: None,
+        }
     }
 
     /// Returns the result of the current round, or `None` while that round is running.
@@ -42,13 +48,31 @@ impl Rounds {
         }
     }
 
+    /// Passes the replies to the driver. Returns the requests that end the attempt, if it has failed.
     fn on_round_end(&mut self) -> Vec<(Gid, BackupRequest)> {
         match self.driver.on_replies(std::mem::take(&mut self.replies)) {
             Ok(page) => {
                 self.page = Some(page);
                 Vec::new()
             }
-            Err(failure) => self.end(Err(self.denied.map_or(failure.into(), BackupError::Denied))),
+            // To the driver, a group that has refused the client's role looks like a silent one.
+            Err(failure) => match self.denied {
+                Some(denied) => self.end(Err(BackupError::Denied(denied))),
+                None => self.end(Err(failure.into())),
+            },
+        }
+    }
+
+    /// Returns the requests of the next round, or those that end the attempt after the last round.
+    fn begin_round(&mut self) -> Vec<(Gid, BackupRequest)> {
+        let requests = self.driver.requests();
+        if !requests.is_empty() {
+            requests
+        } else if self.driver.summary().is_some() {
+            self.end(Ok(()))
+        } else {
+            // There is no group to ask.
+            self.on_round_end()
         }
     }
 
@@ -69,16 +93,13 @@ impl Task for Rounds {
         _: GroupByOwner<'_>,
     ) -> Vec<Call<Self::Request>> {
         let requests = match input {
-            Input::Wake => match self.driver.requests() {
-                requests if !requests.is_empty() => requests,
-                _ if self.driver.summary().is_some() => self.end(Ok(())),
-                // There is no group to ask.
-                _ => self.on_round_end(),
-            },
+            Input::Wake => self.begin_round(),
             Input::Reply(id, reply) => {
                 let gid = self.pending.take(id).expect("each call has one reply");
                 match reply {
-                    Ok(reply) => _ = self.replies.insert(gid, reply),
+                    Ok(reply) => {
+                        self.replies.insert(gid, reply);
+                    }
                     Err(Error::Denied(denied)) => self.denied = Some(denied),
                     Err(_) => {}
                 }
@@ -88,11 +109,16 @@ impl Task for Rounds {
                 self.on_round_end()
             }
         };
-        requests.into_iter().map(|it| self.pending.issue(it.0, Duration::ZERO, it)).collect()
+
+        let issue = |(gid, request)| self.pending.issue(gid, Duration::ZERO, (gid, request));
+        requests.into_iter().map(issue).collect()
     }
 
+    /// The next round begins at once, when the result of the last one has been taken.
     fn deadline(&self) -> Option<Time> {
-        (self.pending.is_empty() && self.page.is_none() && self.end.is_none()).then_some(Time::ZERO)
+        let is_between_rounds =
+            self.pending.is_empty() && self.page.is_none() && self.end.is_none();
+        is_between_rounds.then_some(Time::ZERO)
     }
 
     fn is_finished(&self) -> bool {

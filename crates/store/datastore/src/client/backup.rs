@@ -7,9 +7,10 @@ use futures_util::FutureExt;
 use shardkv::{Gid, layer::Runner};
 
 use crate::{
-    BackupCommand, BackupDriver, BackupError, BackupReply, BackupRequest, BackupSummary, Client,
-    Command, Entry, Error, KeyRange, MAX_PAUSE, Version, backup::rounds::Rounds,
+    BackupError, BackupSummary, Client, Command, Entry, Error, KeyRange, MAX_PAUSE, Version,
+    backup::{BackupDriver, BackupRequest, rounds::Rounds},
     request::BackupCall,
+    store::backup::{BackupCommand, BackupReply},
 };
 
 /// How long the client tries to tell a group that the backup has ended.
@@ -36,15 +37,20 @@ impl Client {
         let deadline = environment.now().plus(self.shardkv().timeout.saturating_mul(2));
         let mut attempts = 1;
         let mut limit = self.limits.first_pause;
+
         loop {
             let mut backup = self.new_backup(limit).await.map_err(Error::widen)?;
-            let Err(failure) = backup.take_images().await else { return Ok(backup) };
+            let failure = match backup.take_images().await {
+                Ok(()) => return Ok(backup),
+                Err(failure) => failure,
+            };
             let is_denied = matches!(failure, BackupError::Denied(_));
             if is_denied || attempts == MAX_ATTEMPTS || environment.now() >= deadline {
                 return Err(failure);
             }
+
             environment.trace("backup repeated with a longer pause");
-            attempts = attempts + 1;
+            attempts += 1;
             limit = MAX_PAUSE.min(2 * limit);
         }
     }
@@ -57,14 +63,19 @@ impl Client {
     /// See [`Error`].
     pub async fn skip_versions(&self, version: Version) -> Result<(), Error> {
         let shards = self.shards_of_range(&KeyRange::default()).await?;
-        self.update_shards(shards, |shards| Command::SkipVersions(shards, version)).await.map(drop)
+        self.update_shards(shards, |shards| Command::SkipVersions(shards, version)).await?;
+        Ok(())
     }
 
+    /// Prepares one attempt, with all groups that may have a shard and can be called.
     async fn new_backup(&self, pause_limit: Duration) -> Result<Backup, Error> {
         let shards = self.shards_of_range(&KeyRange::default()).await?.len() as u16;
         let mut gids = self.shardkv().serving_groups().await?;
         let map = self.shardkv().map().ok_or(Error::Malformed)?;
-        gids.retain(|gid| !map.is_lost(*gid) && map.members(*gid).is_some_and(|it| !it.is_empty()));
+        gids.retain(|gid| {
+            !map.is_lost(*gid) && map.members(*gid).is_some_and(|members| !members.is_empty())
+        });
+
         let client = self.shardkv().clone();
         let driver = BackupDriver::new(gids, shards, pause_limit, client.environment().nonce());
         let send = move |(gid, request)| call(client.clone(), gid, request).boxed();
@@ -102,6 +113,7 @@ impl Backup {
     }
 }
 
+/// Sends one request of a backup, with retries for as long as its reply is of use.
 async fn call(
     mut client: shardkv::Client,
     gid: Gid,
@@ -113,5 +125,5 @@ async fn call(
         BackupRequest::Command(Command::Backup(BackupCommand::End(_))) => END_TIMEOUT,
         _ => client.timeout,
     };
-    client.request(BackupCall(gid, request), client.deadline()).await?.ok_or(Error::Malformed)
+    client.request(BackupCall { gid, request }, client.deadline()).await?.ok_or(Error::Malformed)
 }

@@ -51,6 +51,7 @@ impl Client {
         }
     }
 
+    /// Writes an expiring key if it matches `expect`. The inner error has the key's present version.
     async fn put_if(
         &self,
         key: Bytes,
@@ -64,6 +65,7 @@ impl Client {
             Some(Expect::Value(value)) => vec![Compare::Value(value)],
             Some(Expect::Version(version)) => vec![Compare::Exists, Compare::Version(version)],
         };
+
         match self.txn2pc.update(key, compares, vec![Op::Put(value), Op::Expire(expiry)]).await? {
             Ok(results) => match results[..] {
                 [OpResult::Written(version), _] => Ok(Ok(version)),

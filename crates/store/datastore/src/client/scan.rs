@@ -1,7 +1,7 @@
 //! Lists a range of keys: merges one page from each group.
 
 use super::{Client, ask_owners};
-use crate::{Error, Page, Query, QueryResult, Scan, ShardQuery};
+use crate::{Error, Page, Query, QueryResult, Scan, request::ShardQuery};
 
 impl Client {
     /// Returns the first keys of a range in byte order. To list the whole range, repeat the call
@@ -14,9 +14,13 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn scan(&self, scan: Scan) -> Result<Page, Error> {
+        let shards = self.shards_of_range(&scan.range).await?;
+
         let mut pages = Vec::new();
-        let request =
-            |shards: Vec<_>| ShardQuery(shards.clone(), Query::Scan(shards, scan.clone()));
+        let request = |shards: Vec<_>| ShardQuery {
+            shards: shards.clone(),
+            query: Query::Scan(shards, scan.clone()),
+        };
         let on_reply = |_: &[_], reply| match reply {
             QueryResult::Page(page, moved) => {
                 pages.push(page);
@@ -24,7 +28,6 @@ impl Client {
             }
             _ => None,
         };
-        let shards = self.shards_of_range(&scan.range).await?;
         ask_owners(self.shardkv(), shards, request, on_reply).await?;
         Ok(scan.merge(pages))
     }

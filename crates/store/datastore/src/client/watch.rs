@@ -8,7 +8,8 @@ use tokio::sync::oneshot;
 
 use super::{Client, ask_owners};
 use crate::{
-    Change, Command, Error, KeyRange, Query, QueryResult, ShardQuery,
+    Change, Command, Error, KeyRange, Query, QueryResult,
+    request::ShardQuery,
     watch::{Changes, ChangesQuery, Position, WatchEnded, WatchProgress},
 };
 
@@ -34,24 +35,29 @@ impl Client {
         range: KeyRange,
         saved: Option<Position>,
     ) -> Result<Watch, WatchError> {
-        let shards = self.shards_of_range(&range).await.map_err(Error::widen)?;
-        let first_shard = shards[0];
-        let versions = self.update_shards(shards, Command::StartWatch).await;
-        let versions = versions.map_err(Error::widen)?.into_values().collect();
-        let own = self.shardkv();
-        let cluster = own.cluster().unwrap_or_default();
-        let current = Position::new(cluster, &range, first_shard, versions);
+        let current = self.start_histories(&range).await.map_err(Error::widen)?;
         let progress = WatchProgress::new(range, current, saved)?;
-        // The reference count of `shared` is the number of watches that use its connections.
-        let shared = self.watches.get(own);
-        let timeout = own.timeout;
-        let client = (*shared).clone();
+
+        // `send` keeps `shared` alive, whose reference count is the number of watches that use its
+        // connections.
+        let shared = self.watches.get(self.shardkv());
+        let usual_timeout = self.shardkv().timeout;
+        let runner_client = (*shared).clone();
         let send = move |query: ChangesQuery| {
-            let mut client = (*shared).clone();
-            client.timeout = query.timeout(timeout);
-            read_in_background(&client, query)
+            let mut query_client = (*shared).clone();
+            query_client.timeout = query.timeout(usual_timeout);
+            read_in_background(&query_client, query)
         };
-        Ok(Watch { runner: Runner::new(&client, progress, send) })
+        Ok(Watch { runner: Runner::new(&runner_client, progress, send) })
+    }
+
+    /// Makes the shards of `range` record their changes, and returns their present position.
+    async fn start_histories(&self, range: &KeyRange) -> Result<Position, Error> {
+        let shards = self.shards_of_range(range).await?;
+        let first_shard = shards[0];
+        let versions = self.update_shards(shards, Command::StartWatch).await?;
+        let cluster = self.shardkv().cluster().unwrap_or_default();
+        Ok(Position::new(cluster, range, first_shard, versions.into_values().collect()))
     }
 }
 
@@ -112,10 +118,14 @@ impl Watch {
         self.runner.task.has_pending()
     }
 
+    /// Cancels the queries that are no longer needed, and takes the next step of the watch.
     async fn step(&mut self) -> Result<(), WatchError> {
         self.runner.retain_calls(WatchProgress::is_open);
         self.runner.step().await;
-        self.runner.task.failure.take().map_or(Ok(()), |error| Err(error.widen()))
+        match self.runner.task.failure.take() {
+            Some(error) => Err(error.widen()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -131,30 +141,54 @@ fn read_in_background(
         tokio::select! {
             biased;
             () = sender.closed() => {}
-            result = read => drop(sender.send(result)),
+            result = read => {
+                let _ = sender.send(result);
+            }
         }
     }));
+
     // The sender is dropped only if the process is shutting down.
     reply.map(|reply| reply.unwrap_or(Err(Error::Unreachable(String::new())))).boxed()
 }
 
 /// Sends a query, with retries. One that cannot wait also follows its shards to other groups.
 async fn read_changes(client: shardkv::Client, query: ChangesQuery) -> Result<Changes, Error> {
-    let asked: Vec<_> = query.after.iter().map(|(shard, _)| *shard).collect();
+    let shards = query.after.iter().map(|(shard, _)| *shard).collect();
     if query.can_wait {
-        let request = ShardQuery(asked.clone(), Query::Changes(query));
-        return match client.request(request, client.deadline()).await? {
-            Some(QueryResult::Changes(changes)) => Ok(changes),
-            None => Ok(Changes { moved: asked, ..Changes::default() }),
-            Some(_) => Err(Error::Malformed),
-        };
+        read_from_owner(&client, shards, query).await
+    } else {
+        read_moved_shards(&client, shards, &query).await
     }
+}
+
+/// Asks the presumed owner of `shards`, which may hold the query until a key changes.
+async fn read_from_owner(
+    client: &shardkv::Client,
+    shards: Vec<ShardId>,
+    query: ChangesQuery,
+) -> Result<Changes, Error> {
+    let request = ShardQuery { shards: shards.clone(), query: Query::Changes(query) };
+    match client.request(request, client.deadline()).await? {
+        Some(QueryResult::Changes(changes)) => Ok(changes),
+        // The shards no longer have a common owner.
+        None => Ok(Changes { moved: shards, ..Changes::default() }),
+        Some(_) => Err(Error::Malformed),
+    }
+}
+
+/// Searches for the owners of `shards`, sends each its part of `query`, and merges the replies.
+async fn read_moved_shards(
+    client: &shardkv::Client,
+    shards: Vec<ShardId>,
+    query: &ChangesQuery,
+) -> Result<Changes, Error> {
     client.environment().trace("watched shard moved");
+
     let mut all = Changes::default();
     let request = |shards: Vec<ShardId>| {
         let mut part = query.clone();
         part.after.retain(|(shard, _)| shards.contains(shard));
-        ShardQuery(shards, Query::Changes(part))
+        ShardQuery { shards, query: Query::Changes(part) }
     };
     let on_reply = |_: &[_], reply| {
         let QueryResult::Changes(mut part) = reply else { return None };
@@ -162,7 +196,7 @@ async fn read_changes(client: shardkv::Client, query: ChangesQuery) -> Result<Ch
         all.extend(part);
         Some(moved)
     };
-    ask_owners(&client, asked, request, on_reply).await?;
+    ask_owners(client, shards, request, on_reply).await?;
     Ok(all)
 }
 
@@ -174,12 +208,17 @@ async fn read_changes(client: shardkv::Client, query: ChangesQuery) -> Result<Ch
 pub(super) struct SharedByWatches(Mutex<Weak<shardkv::Client>>);
 
 impl SharedByWatches {
-    /// Returns the client for a new watch, with other connections than those of `own`.
-    fn get(&self, own: &shardkv::Client) -> Arc<shardkv::Client> {
+    /// Returns the client for a new watch, with other connections than those of `original`.
+    fn get(&self, original: &shardkv::Client) -> Arc<shardkv::Client> {
         let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let shared =
-            newest.upgrade().filter(|shared| Arc::strong_count(shared) <= WATCHES_PER_CONNECTION);
-        let shared = shared.unwrap_or_else(|| Arc::new(own.reopen(own.environment().nonce())));
+        // The count includes the new watch, because `upgrade` has added a reference.
+        if let Some(shared) = newest.upgrade()
+            && Arc::strong_count(&shared) <= WATCHES_PER_CONNECTION
+        {
+            return shared;
+        }
+
+        let shared = Arc::new(original.reopen(original.environment().nonce()));
         *newest = Arc::downgrade(&shared);
         shared
     }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A paused group applies no other command. `Resume` succeeds only if the pause has lasted until
-//! then, and an id pauses a group only once. [`BackupDriver`](crate::BackupDriver) relies on that.
+//! then, and an id pauses a group only once. [`BackupDriver`](crate::backup::BackupDriver) relies on that.
 //! The leader logs `End` if the client is silent, so a timer can fail a backup but not falsify it.
 //!
 //! The image is not in snapshots, and no response to a command depends on it.
@@ -29,7 +29,7 @@ use txn2pc::{
     layer::{ShardTxns, TxnStatus},
 };
 
-use crate::{Lower, Store};
+use crate::{Store, store::Lower};
 
 /// The longest pause that a client can ask for.
 pub const MAX_PAUSE: Duration = Duration::from_secs(4);
@@ -145,13 +145,14 @@ pub(crate) struct BackupState {
 /// Ignores the image, which is not replicated state.
 impl PartialEq for BackupState {
     fn eq(&self, other: &Self) -> bool {
-        (self.id, self.phase) == (other.id, other.phase)
+        self.id == other.id && self.phase == other.phase
     }
 }
 
 impl Eq for BackupState {}
 
 impl<P: Lower> Store<P> {
+    /// Takes a step of the diagram above, or refuses it.
     pub(crate) fn apply_backup(&mut self, command: BackupCommand) -> BackupReply {
         let BackupState { id: latest, phase, .. } = self.backup;
         match command {
@@ -167,6 +168,7 @@ impl<P: Lower> Store<P> {
                 self.backup = BackupState { id, phase, image };
                 BackupReply::Inventory(self.inventory())
             }
+            // The client has repeated its request. The group has not changed since the first one.
             BackupCommand::Pause(id, _) if id == latest && self.is_paused() => {
                 BackupReply::Inventory(self.inventory())
             }
@@ -174,6 +176,7 @@ impl<P: Lower> Store<P> {
                 self.backup.phase = BackupPhase::Resumed;
                 BackupReply::Ok
             }
+            // An `End` may overtake its `Pause`. Taking its id makes the group refuse that `Pause`.
             BackupCommand::End(id) if id >= latest => {
                 self.backup = BackupState { id, ..BackupState::default() };
                 BackupReply::Ok
@@ -198,36 +201,13 @@ impl<P: Lower> Store<P> {
         let BackupQuery::Image(id, shard, query) = query else {
             return BackupReply::Inventory(self.inventory());
         };
-        let image = self.backup.image.as_ref().filter(|_| self.backup.id == id);
-        let Some(shard) = image.and_then(|image| image.get(&shard)) else {
-            return BackupReply::Refused;
-        };
-        match query {
-            ImageQuery::Prepared(after) => {
-                let later = shard
-                    .attachment
-                    .intents
-                    .iter()
-                    .filter(|(id, _)| **id > after)
-                    .take(MAX_TXNS_PER_QUERY);
-                BackupReply::Prepared(
-                    later.map(|(id, it)| (*id, it.participants.clone())).collect(),
-                )
-            }
-            ImageQuery::Committed(mut txns) => {
-                let is_expired = false; // It matters only for a transaction without a record.
-                txns.retain(|id| shard.attachment.status(*id, is_expired) == TxnStatus::Committed);
-                BackupReply::Committed(txns)
-            }
-            ImageQuery::Keys(start, committed) => {
-                let mut table = shard.table().clone();
-                let intents =
-                    shard.attachment.intents.iter().filter(|(id, _)| committed.contains(id));
-                for (key, write) in intents.flat_map(|(_, intent)| &intent.writes) {
-                    table.write(key, write);
-                }
-                BackupReply::Keys(Scan::new(KeyRange { start, end: None }).read([&table]))
-            }
+        if self.backup.id == id
+            && let Some(image) = &self.backup.image
+            && let Some(shard) = image.get(&shard)
+        {
+            read_image(shard, query)
+        } else {
+            BackupReply::Refused
         }
     }
 
@@ -236,23 +216,68 @@ impl<P: Lower> Store<P> {
             Phase::Incoming { config, .. } => Some((shard, config)),
             Phase::Serving | Phase::Outgoing { .. } => None,
         });
+        // The map keeps only the newer of two copies of a shard.
         let copies: BTreeMap<_, _> = self.copies().map(|(copy, _)| (copy.shard, copy)).collect();
-        let copies = copies.into_values().collect();
-        let incoming = incoming.collect();
-        Inventory { last_backup: self.backup.id, copies, incoming }
+        Inventory {
+            last_backup: self.backup.id,
+            copies: copies.into_values().collect(),
+            incoming: incoming.collect(),
+        }
     }
 
     /// Returns the frozen and the served shards. Of two copies of a shard, the newer comes later.
     fn copies(&self) -> impl Iterator<Item = (ShardCopy, &Shard<ShardTxns>)> {
-        let frozen =
-            self.group().retired().filter(|(.., copy)| !copy.is_dropped && copy.to.is_some());
-        let frozen = frozen.map(|(id, config, copy)| (id, Some((copy.to, config)), &copy.shard));
-        let served = self.group().served_shards().map(|(id, shard)| (id, None, shard));
-        frozen.chain(served).map(|(shard, frozen_for, state)| {
-            let keys = state.table().len() as u64;
-            let last_version = state.last_version();
-            let has_prepared = !state.attachment.intents.is_empty();
-            (ShardCopy { shard, frozen_for, keys, has_prepared, last_version }, state)
-        })
+        let retired = self.group().retired();
+        let frozen = retired.filter(|(.., copy)| !copy.is_dropped && copy.to.is_some());
+        let frozen = frozen.map(|(id, config, copy)| {
+            (describe(id, &copy.shard, Some((copy.to, config))), &copy.shard)
+        });
+        let served =
+            self.group().served_shards().map(|(id, shard)| (describe(id, shard, None), shard));
+        frozen.chain(served)
+    }
+}
+
+fn describe(
+    id: ShardId,
+    shard: &Shard<ShardTxns>,
+    frozen_for: Option<(Gid, ConfigNum)>,
+) -> ShardCopy {
+    ShardCopy {
+        shard: id,
+        frozen_for,
+        keys: shard.table().len() as u64,
+        has_prepared: !shard.attachment.intents.is_empty(),
+        last_version: shard.last_version(),
+    }
+}
+
+/// Reads one shard of an image.
+fn read_image(shard: &Shard<ShardTxns>, query: ImageQuery) -> BackupReply {
+    let intents = &shard.attachment.intents;
+    match query {
+        ImageQuery::Prepared(after) => {
+            let later = intents.iter().filter(|(id, _)| **id > after).take(MAX_TXNS_PER_QUERY);
+            BackupReply::Prepared(
+                later.map(|(id, intent)| (*id, intent.participants.clone())).collect(),
+            )
+        }
+        ImageQuery::Committed(mut txns) => {
+            let is_expired = false; // It matters only for a transaction without a record.
+            txns.retain(|id| shard.attachment.status(*id, is_expired) == TxnStatus::Committed);
+            BackupReply::Committed(txns)
+        }
+        ImageQuery::Keys(start, committed) => {
+            // A query cannot change the image, so each page applies the writes to a clone.
+            let mut table = shard.table().clone();
+            for (id, intent) in intents {
+                if committed.contains(id) {
+                    for (key, write) in &intent.writes {
+                        table.write(key, write);
+                    }
+                }
+            }
+            BackupReply::Keys(Scan::new(KeyRange { start, end: None }).read([&table]))
+        }
     }
 }

@@ -14,7 +14,7 @@ use shardkv::layer::Shard;
 use table::{Timestamp, Write};
 use txn2pc::layer::ShardTxns;
 
-use crate::{Lower, Response, Store};
+use crate::{Response, Store, store::Lower};
 
 /// The maximum number of keys that one tick deletes.
 pub const MAX_KEYS_PER_TICK: usize = 1000;
@@ -39,10 +39,9 @@ impl<P: Lower> Store<P> {
 
     /// Returns whether `key` is served and unlocked, and its deadline is not after `now`.
     pub(crate) fn is_due(&self, key: &[u8], now: Timestamp) -> bool {
-        self.group().shard_for_key(key).is_some_and(|shard| {
-            let deadline = shard.table().get(key).and_then(|entry| entry.deadline);
-            deadline.is_some_and(|it| it <= now) && !shard.attachment.locks.is_locked(key)
-        })
+        let Some(shard) = self.group().shard_for_key(key) else { return false };
+        let deadline = shard.table().get(key).and_then(|entry| entry.deadline);
+        deadline.is_some_and(|deadline| deadline <= now) && !shard.attachment.locks.is_locked(key)
     }
 
     fn delete(&mut self, keys: Vec<Bytes>) {
@@ -53,20 +52,29 @@ impl<P: Lower> Store<P> {
 
     /// Returns the time at which a tick would next have an effect.
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
-        let now = self.now.filter(|_| !self.is_paused())?;
-        let earliest = |(_, shard): (_, &Shard<ShardTxns>)| {
-            let mut deadlines = shard.table().deadlines();
-            deadlines
-                .find(|(due, key)| *due > now || !shard.attachment.locks.is_locked(key))
-                .map(|it| it.0)
-        };
-        self.group().served_shards().filter_map(earliest).min()
+        if self.is_paused() {
+            return None;
+        }
+        let now = self.now?;
+        self.group().served_shards().filter_map(|(_, shard)| next_deadline(shard, now)).min()
     }
+}
+
+/// Returns the earliest deadline in `shard`, except those of locked keys that were due at `now` already.
+/// Another tick would not delete these keys.
+fn next_deadline(shard: &Shard<ShardTxns>, now: Timestamp) -> Option<Timestamp> {
+    for (deadline, key) in shard.table().deadlines() {
+        if *deadline > now || !shard.attachment.locks.is_locked(key) {
+            return Some(*deadline);
+        }
+    }
+    None
 }
 
 /// Returns whether a key has a deadline, or gets one from a prepared transaction.
 pub(super) fn has_deadlines(shard: &Shard<ShardTxns>) -> bool {
     let mut writes = shard.attachment.intents.values().flat_map(|intent| &intent.writes);
     shard.table().deadlines().next().is_some()
-        || writes.any(|(_, it)| matches!(it, Write::Set(_, Some(_)) | Write::Deadline(Some(_))))
+        || writes
+            .any(|(_, write)| matches!(write, Write::Set(_, Some(_)) | Write::Deadline(Some(_))))
 }

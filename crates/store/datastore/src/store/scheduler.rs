@@ -16,8 +16,12 @@ use protocol::Time;
 use txn2pc::layer::TxnScheduler;
 
 use crate::{
-    BackupCommand, BackupId, BackupReply, Command, Lower, Query, QueryResult, Response, Store,
-    store::backup::BackupPhase, watch::Watchers,
+    Command, Query, QueryResult, Response, Store,
+    store::{
+        Lower,
+        backup::{BackupCommand, BackupId, BackupPhase, BackupReply},
+    },
+    watch::Watchers,
 };
 use due_reads::{DueReads, cut_page, due_keys};
 use expiry::ExpiryTimer;
@@ -34,10 +38,17 @@ pub struct StoreScheduler<S = TxnScheduler> {
     timer: ExpiryTimer,
     due_reads: DueReads,
     watchers: Watchers,
-    /// The backup in progress, and when to end it.
-    backup: Option<(BackupId, BackupPhase, Time)>,
+    backup: Option<BackupTimer>,
     /// The scheduler of the layer below.
     lower: S,
+}
+
+/// The backup in progress, and when to end it.
+#[derive(Debug)]
+struct BackupTimer {
+    id: BackupId,
+    phase: BackupPhase,
+    end_at: Time,
 }
 
 impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
@@ -50,6 +61,7 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
     ) {
         let is_entry = matches!(event, Event::EntryApplied);
         let is_wake = matches!(event, Event::Wake);
+
         // An arm that keeps the event's request returns. All other events are passed down.
         match event {
             Event::Wake => self.on_wake(now, out),
@@ -69,13 +81,16 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
             }
             Event::Command(_, Command::Backup(_)) => {}
             Event::Command(request, _) if store.is_paused() => {
-                return out.push(Action::Reject(request));
+                out.push(Action::Reject(request));
+                return;
             }
+            // The command was proposed before the pause, and has reached the log after it began.
             Event::Applied(request, Response::Paused) => event = Event::Skipped(request),
             Event::Query(request, query) => {
                 let keys = due_keys(store, &query, self.timer.time_if_due());
                 if !keys.is_empty() {
-                    return self.due_reads.hold(request, query, keys, out);
+                    self.due_reads.hold(request, query, keys, out);
+                    return;
                 }
                 event = Event::Query(request, query);
             }
@@ -90,18 +105,23 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
                 if let Some(Query::Changes(query)) = Query::decode(&request.bytes)
                     && query.can_wait
                 {
-                    return self.watchers.hold(request, query, |shard| store.table(shard), out);
+                    self.watchers.hold(request, query, |shard| store.table(shard), out);
+                    return;
                 }
                 event = Event::Evaluated(request, QueryResult::Changes(changes));
             }
+            // The client is still downloading, so the image stays.
             Event::Evaluated(_, QueryResult::Backup(BackupReply::Keys(_))) => {
-                if let Some((_, BackupPhase::Resumed, end)) = &mut self.backup {
-                    *end = now.local.plus(IMAGE_IDLE_TIMEOUT);
+                if let Some(backup) = &mut self.backup
+                    && backup.phase == BackupPhase::Resumed
+                {
+                    backup.end_at = now.local.plus(IMAGE_IDLE_TIMEOUT);
                 }
             }
             _ => {}
         }
         event.pass_down(&mut self.lower, now, &store.participant, out);
+
         // An entry may have deleted the keys of held reads. Or the group has lost its time, and no entry will.
         if is_entry || (is_wake && self.timer.time_if_due().is_none()) {
             for read in self.due_reads.release(store, self.timer.time_if_due()) {
@@ -111,9 +131,9 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
     }
 
     fn deadline(&self) -> Option<Time> {
-        let backup = self.backup.map(|(.., end)| end);
-        let own = [self.timer.deadline(), self.watchers.deadline(), backup];
-        own.into_iter().flatten().chain(self.lower.deadline()).min()
+        let backup = self.backup.as_ref().map(|backup| backup.end_at);
+        let all = [self.timer.deadline(), self.watchers.deadline(), backup, self.lower.deadline()];
+        all.into_iter().flatten().min()
     }
 }
 
@@ -121,13 +141,19 @@ impl<S> StoreScheduler<S> {
     fn on_wake(&mut self, now: Now, out: &mut Vec<Action>) {
         let propose = |command: Command| Action::Propose(Pending::own(&command));
         self.watchers.advance(now.local, out);
+
         if let Some(time) = self.timer.advance(now) {
             out.push(propose(Command::Tick(time)));
-            out.extend(self.due_reads.next_command().map(propose));
+            if let Some(command) = self.due_reads.next_command() {
+                out.push(propose(command));
+            }
         }
-        if let Some((id, phase, _)) = self.backup.filter(|(.., end)| *end <= now.local) {
-            self.backup = Some((id, phase, now.local.plus(END_RETRY_INTERVAL)));
-            out.push(propose(Command::Backup(BackupCommand::End(id))));
+
+        if let Some(backup) = &mut self.backup
+            && backup.end_at <= now.local
+        {
+            backup.end_at = now.local.plus(END_RETRY_INTERVAL);
+            out.push(propose(Command::Backup(BackupCommand::End(backup.id))));
         }
     }
 
@@ -137,15 +163,17 @@ impl<S> StoreScheduler<S> {
             return;
         }
         self.timer.set_next_due(store.next_due());
+
         let id = store.backup.id;
         let phase = store.backup.phase;
-        let is_timed = self.backup.is_some_and(|timed| (timed.0, timed.1) == (id, phase));
-        if !is_timed {
-            self.backup = match phase {
-                BackupPhase::Paused(limit) => Some((id, phase, now.plus(limit))),
-                BackupPhase::Resumed => Some((id, phase, now.plus(IMAGE_IDLE_TIMEOUT))),
-                BackupPhase::Ended => None,
-            };
+        if self.backup.as_ref().is_some_and(|timed| timed.id == id && timed.phase == phase) {
+            return;
         }
+        let end_at = match phase {
+            BackupPhase::Paused(limit) => Some(now.plus(limit)),
+            BackupPhase::Resumed => Some(now.plus(IMAGE_IDLE_TIMEOUT)),
+            BackupPhase::Ended => None,
+        };
+        self.backup = end_at.map(|end_at| BackupTimer { id, phase, end_at });
     }
 }

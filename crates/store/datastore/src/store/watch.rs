@@ -13,7 +13,7 @@ use shardkv::{
 use table::{History, Table, Version};
 use txn2pc::layer::ShardTxns;
 
-use crate::{Lower, QueryResult, Store, watch::ChangesQuery};
+use crate::{QueryResult, Store, store::Lower, watch::ChangesQuery};
 
 /// The size of the changes that a group keeps for watches, in bytes.
 pub const MAX_HISTORY_BYTES: usize = 64 << 20;
@@ -60,6 +60,7 @@ impl<P: Lower> Store<P> {
         if self.history_budget.growth < TRIM_INTERVAL_BYTES {
             return;
         }
+
         let mut budget = std::mem::take(&mut self.history_budget);
         while self.history_bytes() > MAX_HISTORY_BYTES
             && let Some(oldest) = budget.intervals.pop_front()
@@ -68,6 +69,7 @@ impl<P: Lower> Store<P> {
                 self.update_tables(&[shard], TableUpdate::DiscardHistory(version));
             }
         }
+
         if budget.intervals.len() == MAX_INTERVALS {
             // The two oldest intervals become one.
             budget.intervals.pop_front();

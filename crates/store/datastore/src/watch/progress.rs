@@ -84,8 +84,16 @@ impl Task for WatchProgress {
         let Input::Reply(id, reply) = input else { return self.open_queries(by_owner) };
         if let Some(shards) = self.queries.take(id) {
             self.has_all_queries = false;
-            self.failure = reply.as_ref().err().cloned();
-            self.on_reply(&shards, reply.unwrap_or_default());
+            match reply {
+                Ok(changes) => {
+                    self.failure = None;
+                    self.on_reply(&shards, changes);
+                }
+                Err(error) => {
+                    self.failure = Some(error);
+                    self.on_reply(&shards, Changes::default());
+                }
+            }
         }
         Vec::new()
     }
@@ -111,25 +119,21 @@ impl WatchProgress {
         current: Position,
         saved: Option<Position>,
     ) -> Result<Self, WatchEnded> {
-        let scope = |it: &Position| (it.cluster, it.range_hash, it.first_shard, it.versions.len());
-        if saved.as_ref().is_some_and(|saved| scope(saved) != scope(&current)) {
+        if saved.as_ref().is_some_and(|saved| !saved.has_same_scope(&current)) {
             return Err(WatchEnded::ForeignPosition);
         }
-        let (pending, examined, moved, last_read, is_compacted, unconfirmed) = Default::default();
-        let (queries, has_all_queries, failure) = Default::default();
-        let position = saved.unwrap_or(current);
         Ok(Self {
             range,
-            position,
-            pending,
-            examined,
-            moved,
-            last_read,
-            is_compacted,
-            unconfirmed,
-            queries,
-            has_all_queries,
-            failure,
+            position: saved.unwrap_or(current),
+            pending: VecDeque::new(),
+            examined: Vec::new(),
+            moved: BTreeSet::new(),
+            last_read: ShardId::default(),
+            is_compacted: false,
+            unconfirmed: BTreeSet::new(),
+            queries: PendingCalls::default(),
+            has_all_queries: false,
+            failure: None,
         })
     }
 
@@ -143,6 +147,8 @@ impl WatchProgress {
             self.position.set(shard, change.version);
             return Ok(Some(change));
         }
+
+        // All changes of the replies are handed out, so the position may pass those of other keys.
         for (shard, version) in self.examined.drain(..) {
             self.position.set(shard, version);
         }
@@ -151,15 +157,19 @@ impl WatchProgress {
 
     /// Puts each shard into exactly one open query. A second query would repeat its changes.
     fn open_queries(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call<ChangesQuery>> {
-        let mut sets = self.shard_sets(by_owner);
+        // The open queries stay only if their shards still form a set.
+        let sets = self.shard_sets(by_owner);
         self.queries.retain(|open| sets.contains(open));
-        sets.retain(|set| !self.queries.any(|open| open == set));
-        self.has_all_queries = true;
-        let open = |set: Vec<ShardId>| {
+
+        let missing: Vec<_> =
+            sets.into_iter().filter(|set| !self.queries.any(|open| open == set)).collect();
+        let mut calls = Vec::new();
+        for set in missing {
             let query = self.query(&set);
-            self.queries.issue(set, Duration::ZERO, query)
-        };
-        sets.into_iter().map(open).collect()
+            calls.push(self.queries.issue(set, Duration::ZERO, query));
+        }
+        self.has_all_queries = true;
+        calls
     }
 
     /// Returns whether the reply to a query is still needed.
@@ -190,23 +200,30 @@ impl WatchProgress {
         let Position { first_shard, versions, .. } = &self.position;
         let version = |shard: &ShardId| (*shard, versions[usize::from(shard.0 - first_shard.0)]);
         let mut after = shards.iter().map(version).collect_vec();
+
+        // Begin after the shard at which the last reply has ended.
         after.rotate_left(shards.partition_point(|shard| *shard <= self.last_read));
         ChangesQuery { range: self.range.clone(), after, can_wait: !self.moved.contains(shards) }
     }
 
     /// Handles the reply to the open query for `shards`. A failed query counts as an empty reply.
     pub fn on_reply(&mut self, shards: &[ShardId], mut reply: Changes) {
+        // The shards that the group does not serve get a query of their own.
         self.moved.remove(shards);
         reply.moved.retain(|shard| shards.contains(shard));
         if !reply.moved.is_empty() {
             self.moved.insert(reply.moved.into_iter().sorted().collect());
         }
-        self.last_read = reply.examined.last().map_or(self.last_read, |(shard, _)| *shard);
+
+        if let Some(&(shard, _)) = reply.examined.last() {
+            self.last_read = shard;
+        }
         if !reply.is_partial {
             for (shard, _) in &reply.examined {
                 self.unconfirmed.remove(shard);
             }
         }
+
         self.pending.extend(reply.changes);
         self.examined.extend(reply.examined);
         self.is_compacted |= reply.is_compacted;
@@ -253,14 +270,23 @@ impl Position {
         Self { cluster, range_hash: fingerprint(0, &encoded), first_shard, versions }
     }
 
+    /// Returns whether both positions are of the same store, range and shards.
+    fn has_same_scope(&self, other: &Self) -> bool {
+        self.cluster == other.cluster
+            && self.range_hash == other.range_hash
+            && self.first_shard == other.first_shard
+            && self.versions.len() == other.versions.len()
+    }
+
     fn shards(&self) -> impl Iterator<Item = ShardId> {
         let count = u16::try_from(self.versions.len()).unwrap_or(u16::MAX);
         (self.first_shard.0..self.first_shard.0.saturating_add(count)).map(ShardId)
     }
 
+    /// Sets the last version seen in `shard`. Ignores a shard that is not watched.
     fn set(&mut self, shard: ShardId, version: Version) {
         let index = usize::from(shard.0.wrapping_sub(self.first_shard.0));
-        for seen in self.versions.get_mut(index) {
+        if let Some(seen) = self.versions.get_mut(index) {
             *seen = version;
         }
     }
@@ -278,17 +304,18 @@ impl FromStr for Position {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parse = || {
-            let (cluster, range, first, versions) =
-                text.strip_suffix('.')?.split(':').collect_tuple()?;
-            let versions = versions.splitn(MAX_SHARDS.into(), ',');
-            Some(Self {
-                cluster: ClusterId(u64::from_str_radix(cluster, 16).ok()?),
-                range_hash: u64::from_str_radix(range, 16).ok()?,
-                first_shard: ShardId(first.parse().ok()?),
-                versions: versions.map(|it| it.parse().map(Version)).try_collect().ok()?,
-            })
-        };
-        parse().ok_or("this is not the position of a watch")
+        parse_position(text).ok_or("this is not the position of a watch")
     }
+}
+
+fn parse_position(text: &str) -> Option<Position> {
+    let (cluster, range, first, versions) = text.strip_suffix('.')?.split(':').collect_tuple()?;
+    // With too many versions, the last part keeps its commas and is no number.
+    let versions = versions.splitn(MAX_SHARDS.into(), ',');
+    Some(Position {
+        cluster: ClusterId(u64::from_str_radix(cluster, 16).ok()?),
+        range_hash: u64::from_str_radix(range, 16).ok()?,
+        first_shard: ShardId(first.parse().ok()?),
+        versions: versions.map(|number| number.parse().map(Version)).try_collect().ok()?,
+    })
 }

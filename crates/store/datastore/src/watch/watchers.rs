@@ -64,13 +64,17 @@ impl Watchers {
         out: &mut Vec<Action>,
     ) {
         if self.held.len() >= MAX_HELD_QUERIES || self.bytes >= MAX_HELD_QUERY_BYTES {
-            return out.push(Action::Reject(request));
+            out.push(Action::Reject(request));
+            return;
         }
+
+        // The query has just found nothing, so it has no change up to each shard's last version.
         for &(shard, after) in &query.after {
             self.searched
                 .entry(shard)
                 .or_insert_with(|| table(shard).map_or(after, Table::last_version));
         }
+
         let held = HeldQuery { request, query, until: self.now.plus(MAX_HOLD) };
         self.bytes += held.bytes();
         self.held.push_back(held);
@@ -83,29 +87,36 @@ impl Watchers {
         out: &mut Vec<Action>,
     ) {
         if self.held.is_empty() {
-            return self.searched.clear();
+            self.searched.clear();
+            return;
         }
+
+        // Collect the keys that have changed since the last search.
         let mut keys = Vec::new();
         let mut versions = Vec::new();
         for (&shard, &searched) in &self.searched {
-            match table(shard).and_then(|table| Some((table, table.changes_after(searched)?))) {
-                Some((table, _)) if table.last_version() == searched => {}
-                Some((table, changes)) => {
+            if let Some(table) = table(shard)
+                && let Some(changes) = table.changes_after(searched)
+            {
+                if table.last_version() != searched {
                     keys.extend(changes.map(|change| &change.key));
                     versions.push((shard, table.last_version()));
                 }
-                None => {
-                    self.release_if(out, |_| true);
-                    return self.searched.clear();
-                }
+            } else {
+                self.release_if(out, |_| true);
+                self.searched.clear();
+                return;
             }
         }
+
         if !keys.is_empty() {
             keys.sort_unstable();
             self.release_if(out, |ChangesQuery { range, .. }| {
+                // If any key is in the range, then the first one from the range's start on is.
                 let first = keys.get(keys.partition_point(|key| **key < range.start));
                 first.is_some_and(|key| range.contains(key))
             });
+            // This comes last: a released query starts from `searched`, and must find its change.
             self.searched.extend(versions);
         }
     }
@@ -145,6 +156,8 @@ impl Watchers {
         }
     }
 
+    /// Lets a query be evaluated once more, without the changes that were searched for it. It is then
+    /// answered even if it finds nothing.
     fn release(&mut self, held: HeldQuery) -> Action {
         self.bytes -= held.bytes();
         let HeldQuery { mut request, mut query, .. } = held;

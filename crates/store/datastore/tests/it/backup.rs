@@ -1,6 +1,6 @@
 //! A group's pause, and backups of shards that move. The model check adds transactions.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use datastore::{
     Command, Response, Store,
@@ -15,7 +15,7 @@ use shardkv::{Gid, ShardId};
 use txn2pc::Op;
 
 use crate::fixture::{
-    Harness, Leader, LoneScheduler, decide, exec, freeze, prepare, put, restarted, write,
+    Harness, Leader, LoneScheduler, commit, exec, freeze, prepare, put, restarted, write,
 };
 
 const LIMIT: Duration = Duration::from_millis(500);
@@ -42,8 +42,9 @@ fn back_up(
             after_pause(harness);
         }
         let requests = driver.requests().into_iter().filter(|(gid, _)| Some(gid.0) != silent);
-        let replies = requests.map(|(gid, it)| (gid, deliver_backup(harness.group(gid.0), it)));
-        for (key, entry) in driver.on_replies(BTreeMap::from_iter(replies))? {
+        let replies =
+            requests.map(|(gid, request)| (gid, deliver_backup(harness.group(gid.0), request)));
+        for (key, entry) in driver.on_replies(replies.collect())? {
             pairs.push(format!("{}={}", key.escape_ascii(), entry.value.escape_ascii()));
         }
     }
@@ -61,7 +62,7 @@ fn group_and_commands() -> (Store, [Command; 6]) {
         freeze(harness.master.latest().num),
         exec((2, 0), &[("0b", Op::Put(b("v")))]),
         prepare(2, &[("0b", Op::Put(b("v")))]),
-        decide(1, true),
+        commit(1),
         Command::StartWatch(vec![ShardId(0)]),
     ];
     (harness.group(1).clone(), commands)
@@ -206,7 +207,8 @@ fn every_group_is_read_in_every_round_so_that_none_frees_its_image() {
     while !driver.requests().is_empty() {
         let requests = driver.requests().into_iter();
         assert_eq!(requests.len(), 2);
-        let replies = requests.map(|(gid, it)| (gid, deliver_backup(harness.group(gid.0), it)));
+        let replies =
+            requests.map(|(gid, request)| (gid, deliver_backup(harness.group(gid.0), request)));
         driver.on_replies(replies.collect()).expect("a backup");
     }
 }

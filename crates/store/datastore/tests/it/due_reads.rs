@@ -31,7 +31,7 @@ fn group_with_backlog() -> Store {
     let keys: Vec<_> = (0..10 * MAX_KEYS_PER_TICK).map(|number| format!("0{number}")).collect();
     let expiring = |key| [(key, Op::Put(b("1"))), (key, Op::Expire(Expiry::At(Timestamp(9))))];
     let ops = keys.iter().map(String::as_str).chain(["0last"]).flat_map(expiring);
-    group.apply(exec((1, 1), &Vec::from_iter(ops)));
+    group.apply(exec((1, 1), &ops.collect::<Vec<_>>()));
     put(&mut group, 2, "0stays", "1");
     group
 }

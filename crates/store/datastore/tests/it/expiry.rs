@@ -14,7 +14,7 @@ use table::Table;
 use txn2pc::{AbortReason, Op, OpResult, layer::Outcome};
 
 use crate::fixture::{
-    Harness, LoneScheduler, decide, exec, id, outcome, prepare, proposal, put, restarted, write,
+    Harness, LoneScheduler, commit, exec, id, outcome, prepare, proposal, put, restarted, write,
 };
 
 fn expire_in(micros: u64) -> Op {
@@ -70,7 +70,7 @@ fn key_goes_at_its_latest_deadline() {
     for (now, expected) in [(19, "abcde"), (20, "cde"), (30, "cd")] {
         tick(&mut group, now);
         let keys = table(&group).iter_from(&[]).map(|(key, _)| key.escape_ascii().to_string());
-        assert_eq!(String::from_iter(keys), expected);
+        assert_eq!(keys.collect::<String>(), expected);
     }
     assert_eq!(table(&group).deadlines().count(), 0);
 }
@@ -163,7 +163,7 @@ fn locked_key_expires_only_after_the_decision() {
     group.apply(prepare(2, &[("0a", Op::Get)]));
     tick(group, 200);
     assert_eq!(value(group, "0a"), Some(b("1")), "even a read lock keeps the key");
-    group.apply(decide(2, true));
+    group.apply(commit(2));
     // The next transaction comes before the next tick.
     group.apply(prepare(3, &[("0a", Op::Get)]));
     assert_eq!(value(group, "0a"), None);
@@ -178,7 +178,7 @@ fn plain_append_first_deletes_a_due_key_unless_it_is_locked() {
     tick(group, 200);
     let append = write(3, kvpaxos::Command::Append(b("0a"), b("2")));
     assert_eq!(group.apply(append.clone()), txn2pc::Response::Blocked(id(2)).into());
-    group.apply(decide(2, true));
+    group.apply(commit(2));
     assert_eq!(value(group, "0a"), Some(b("1")));
     group.apply(append);
     assert_eq!((value(group, "0a"), deadline(group, "0a")), (Some(b("2")), None));
@@ -190,7 +190,7 @@ fn new_owner_times_a_deadline_that_arrives_in_a_prepared_transaction() {
     harness.group(1).apply(prepare(1, &[("0a", Op::Put(b("1"))), ("0a", expire_in(30))]));
     harness.begin_migration(0);
     harness.finish_migrations();
-    harness.group(2).apply(decide(1, true));
+    harness.group(2).apply(commit(1));
     assert_leader_ticks(harness.group(2));
 }
 

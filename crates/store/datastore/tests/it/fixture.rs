@@ -91,6 +91,10 @@ pub fn decide(client: u64, commit: bool) -> Command {
     txn2pc::Command::Decide { decisions, can_wait: false }.into()
 }
 
+pub fn commit(client: u64) -> Command {
+    decide(client, true)
+}
+
 /// Returns the response to an `Exec`.
 pub fn outcome(outcome: Outcome) -> Response {
     txn2pc::Response::Outcome(outcome).into()

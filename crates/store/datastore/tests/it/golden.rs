@@ -19,7 +19,7 @@ use simulator::Golden;
 use txn2pc::Op;
 
 use crate::fixture::{
-    Harness, decide, exec, freeze, from_shardkv, id, prepare, put, restarted, write,
+    Harness, commit, exec, freeze, from_shardkv, id, prepare, put, restarted, write,
 };
 
 const BACKUP: BackupId = BackupId { number: 300, nonce: 5 };
@@ -225,7 +225,7 @@ fn store_passes_state_machine_conformance_suite() {
     let config = harness.master.latest().num;
     let mut script = commands();
     script.extend([
-        decide(4, true),
+        commit(4),
         Command::Tick(Timestamp(900)),
         Command::Shrink(300),
         freeze(config),

@@ -189,6 +189,8 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
         let caller = Caller { node: None, role: Role::Admin };
         Request::Unvalidated(caller, ClientRequest { is_command, bytes, membership: None })
     };
+    let client_command = |bytes| from_client(true, bytes);
+    let client_query = |bytes| from_client(false, bytes);
 
     leader.call(None, Request::WallClock(Duration::from_secs(1)));
     leader.run_until(Time(2 * ALARM.0));
@@ -203,7 +205,7 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     assert_called(&["keeps_old_version", "shrink_command", "memory_bytes", "overhead", "checksum"]);
 
     let put = write(1, kvpaxos::Command::Put(b("k"), b("v"))).to_bytes();
-    leader.submit(None, from_client(true, put.clone()));
+    leader.submit(None, client_command(put.clone()));
     assert_called(&[
         "validate_command",
         "cached_response",
@@ -214,12 +216,12 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     leader.sync();
     assert_called(&["apply", "Applied", "EntryApplied", "take_freed_bytes"]);
 
-    leader.call(None, from_client(false, Query::Read(vec![b("k")]).to_bytes()));
+    leader.call(None, client_query(Query::Read(vec![b("k")]).to_bytes()));
     assert_called(&["validate_query", "allows_stale_read", "Query", "query", "Evaluated"]);
 
     let pause = BackupCommand::Pause(BackupId { number: 1, nonce: 1 }, Duration::from_secs(1));
-    leader.submit(None, from_client(true, datastore::Command::Backup(pause).to_bytes()));
-    leader.call(None, from_client(true, put));
+    leader.submit(None, client_command(datastore::Command::Backup(pause).to_bytes()));
+    leader.call(None, client_command(put));
     assert_called(&["Skipped"]);
 
     // A single node never stops leading.

@@ -6,7 +6,7 @@ use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
 use shardkv::ShardId;
 use txn2pc::{Op, internals::QUEUE_TIMEOUT};
 
-use crate::fixture::{Harness, Leader, decide, id, prepare, put};
+use crate::fixture::{Harness, Leader, commit, id, prepare, put};
 
 fn query(scan: Scan) -> Query {
     Query::Scan(vec![ShardId(0), ShardId(1)], scan)
@@ -100,7 +100,7 @@ fn blocked_scan_runs_between_decision_and_next_prepare() {
     let (mut leader, scan) = blocked_scan();
     leader.send(&prepare(2, &[("0a", Op::Delete)]));
     assert_eq!(leader.take_reply::<QueryResult>(scan), None);
-    leader.send(&decide(1, true));
+    leader.send(&commit(1));
     assert_eq!(read(leader.store(), "0a", 1), QueryResult::Blocked(id(2)));
     let Some(Ok(QueryResult::Page(page, _))) = leader.take_reply(scan) else { panic!("no page") };
     assert_eq!(text(&page), "0a");

@@ -19,7 +19,7 @@ use protocol::NodeId;
 use shardkv::{ConfigNum, ShardId};
 use shardmaster::limits::MAX_SHARDS;
 
-use crate::fixture::{Harness, Leader, decide, freeze, write};
+use crate::fixture::{Harness, Leader, commit, freeze, write};
 
 const PEER: Caller = Caller { node: Some(NodeId(1)), role: Role::Node };
 /// A client on a network without TLS.
@@ -67,7 +67,7 @@ fn command_of_each_layer_needs_its_role() {
     for (command, role) in [
         (write(1, kvpaxos::Command::Delete(b("k"))), Role::Client),
         (freeze(ConfigNum(1)), Role::Node),
-        (decide(1, true), Role::Client),
+        (commit(1), Role::Client),
         (txn2pc::Command::Forget(Vec::new()).into(), Role::Node),
         (Command::StartWatch(shards(MAX_SHARDS)), Role::Client),
         (Command::SkipVersions(shards(1), Version(9)), Role::Admin),
@@ -156,7 +156,7 @@ fn only_commands_that_let_others_go_on_are_urgent() {
     let fence =
         txn2pc::Command::Fence { id, first_incomplete, shard: ShardId(0), participants: shards(1) };
     for (command, is_urgent) in [
-        (decide(1, true), true),
+        (commit(1), true),
         (fence.into(), true),
         (Command::Backup(BackupCommand::End(BackupId::default())), true),
         (write(1, kvpaxos::Command::Delete(b("k"))), false),

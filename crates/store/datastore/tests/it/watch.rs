@@ -49,7 +49,7 @@ fn full_replies_skip_nothing_and_starve_no_shard() {
             break;
         }
         progress.on_reply(&shards, reply);
-        rounds.push(Vec::from_iter(std::iter::from_fn(|| progress.next_change().unwrap())));
+        rounds.push(std::iter::from_fn(|| progress.next_change().unwrap()).collect::<Vec<_>>());
     }
     assert!(rounds[..2].iter().flatten().any(|change| change.key == "quiet"));
     let busy = rounds.iter().flatten().filter(|change| change.key != "quiet");

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use paxosrsm::scheduler::{Action, Event, Pending};
 use table::{Page, Projection, Scan, Timestamp};
 
-use crate::{Command, Lower, MAX_KEYS_PER_TICK, Query, Store};
+use crate::{
+    Command, Query, Store,
+    store::{Lower, expiry::MAX_KEYS_PER_TICK},
+};
 
 /// The maximum total size of the held reads.
 const MAX_HELD_BYTES: usize = 16 << 20;
@@ -33,11 +36,13 @@ struct DueRead {
 impl DueReads {
     /// Returns the command that deletes the keys for which the oldest reads wait.
     pub(super) fn next_command(&self) -> Option<Command> {
+        // The last keys of a read go first, because `release` forgets deleted keys only from the end.
         let keys = self.reads.iter().flat_map(|read| read.keys.iter().rev());
         let keys: Vec<_> = keys.take(MAX_KEYS_PER_TICK).cloned().collect();
-        (!keys.is_empty()).then_some(Command::DeleteDue(keys))
+        if keys.is_empty() { None } else { Some(Command::DeleteDue(keys)) }
     }
 
+    /// Removes all reads, because the replica has stopped leading.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Pending> {
         std::mem::take(self).reads.into_iter().map(|read| read.request)
     }
@@ -51,12 +56,16 @@ impl DueReads {
         out: &mut Vec<Action>,
     ) {
         // The query is kept both encoded and decoded.
-        let key_count =
-            keys.len() + if let Query::Txn2pc(it) = &query { it.keys().len() } else { 0 };
+        let mut key_count = keys.len();
+        if let Query::Txn2pc(lower) = &query {
+            key_count += lower.keys().len();
+        }
         let bytes = READ_OVERHEAD_BYTES + 2 * request.bytes.len() + key_count * size_of::<Bytes>();
         if self.bytes + bytes > MAX_HELD_BYTES {
-            return out.push(Action::Reject(request));
+            out.push(Action::Reject(request));
+            return;
         }
+
         self.bytes += bytes;
         self.reads.push(DueRead { request, query, keys, bytes });
     }
@@ -67,14 +76,20 @@ impl DueReads {
         store: &Store<P>,
         now: Option<Timestamp>,
     ) -> Vec<Event<Store<P>>> {
-        let is_ready = |read: &mut DueRead| {
-            let last_due =
-                now.and_then(|now| read.keys.iter().rposition(|it| store.is_due(it, now)));
-            read.keys.truncate(last_due.map_or(0, |index| index + 1));
-            read.keys.is_empty()
-        };
-        let ready = self.reads.extract_if(.., is_ready).inspect(|read| self.bytes -= read.bytes);
-        ready.map(|read| Event::Query(read.request, read.query)).collect()
+        let is_due = |key: &Bytes| now.is_some_and(|now| store.is_due(key, now));
+        for read in &mut self.reads {
+            // One due key keeps the read waiting, so the keys before it need no check yet.
+            while read.keys.last().is_some_and(|key| !is_due(key)) {
+                read.keys.pop();
+            }
+        }
+
+        let mut released = Vec::new();
+        for read in self.reads.extract_if(.., |read| read.keys.is_empty()) {
+            self.bytes -= read.bytes;
+            released.push(Event::Query(read.request, read.query));
+        }
+        released
     }
 }
 
@@ -94,6 +109,7 @@ pub(super) fn due_keys(
 ) -> Vec<Bytes> {
     let Some(now) = now else { return Vec::new() };
     let is_due = |key: &Bytes| store.is_due(key, now);
+
     let keys = match query {
         Query::Txn2pc(query) => query.keys().into_iter().cloned().collect(),
         Query::Scan(shards, scan) => {
@@ -102,7 +118,8 @@ pub(super) fn due_keys(
                 let page = scan.read(shards.iter().filter_map(|shard| store.table(*shard)));
                 page.entries.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
             };
-            // A full page, or a scan with a small limit would take a round for every few due keys.
+            // If the scan meets a due key, it waits for those of a whole page. Otherwise a scan with
+            // a small limit would take a round for every few due keys.
             if list(scan.limit).iter().any(is_due) { list(usize::MAX) } else { Vec::new() }
         }
         _ => Vec::new(),

@@ -28,7 +28,9 @@ impl ExpiryTimer {
     /// Advances the timer, and returns the time of a tick if one is to be proposed.
     pub(super) fn advance(&mut self, now: Now) -> Option<Timestamp> {
         self.now = now;
-        self.next_tick().filter(|due| *due <= now.local)?;
+        if self.next_tick()? > now.local {
+            return None;
+        }
         self.last_tick = now.local;
         self.is_ticking = true;
         self.time()
@@ -57,6 +59,7 @@ impl ExpiryTimer {
         Some(self.next_tick()?.max(self.now.local.plus(Duration::from_micros(1))))
     }
 
+    /// Returns the local time at which the next key is due, but keeps a pause after the last tick.
     fn next_tick(&self) -> Option<Time> {
         let wait = Duration::from_micros(self.next_due?.0).saturating_sub(self.now.group?);
         let pause = if self.is_ticking { TICK_TIMEOUT } else { MIN_TICK_INTERVAL };
