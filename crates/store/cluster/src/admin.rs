@@ -40,12 +40,14 @@ pub(crate) async fn survey(
         let listed = known.nodes.values().map(|entry| entry.address.clone());
         let addrs = listed.chain(others.iter().map(Addr::to_string)).collect();
         let nodes = describe_all(network, &addrs, None).await.into_values().flatten();
-        let copies = nodes.filter_map(|node| Some(node.member?.1));
-        let newer = copies.filter(|it| it.cluster == known.cluster && it.version > known.version);
+        let copies = nodes.filter_map(|node| node.member).map(|(_, copy)| copy);
+        let newer =
+            copies.filter(|copy| copy.cluster == known.cluster && copy.version > known.version);
         // A newer copy may list further nodes.
         let Some(newest) = newer.max_by_key(|copy| copy.version) else { break };
         known = newest;
     }
+
     let connections = Connections::new(network, &Identity::client_of(known.cluster));
     connections.observe(&known, &known, &mut Contacts::default()).await
 }
@@ -140,25 +142,26 @@ impl Admin {
     /// A full group has passed one of these limits by a few percent, so its backup would not fit without
     /// that. Check first that the data [fits](crate::room::Room::shortage). This needs the role `admin`.
     pub async fn while_restoring<T>(&mut self, restore: impl Future<Output = T>) -> T {
-        self.announce_restore(true).await;
+        self.tell_all_nodes(|| Request::Restoring(true)).await;
         let repeat = async {
             loop {
                 sleep(RESTORE_INTERVAL).await;
                 // This finds the nodes that have joined since.
                 self.overview().await;
-                self.announce_restore(true).await;
+                self.tell_all_nodes(|| Request::Restoring(true)).await;
             }
         };
+
         let result = tokio::select! {
             result = restore => result,
             never = repeat => never,
         };
-        self.announce_restore(false).await;
+        self.tell_all_nodes(|| Request::Restoring(false)).await;
         result
     }
 
-    async fn announce_restore(&self, is_running: bool) {
-        let request = || Request::Restoring(is_running);
+    /// Sends a request to each node, and ignores the replies.
+    async fn tell_all_nodes(&self, request: impl Fn() -> Request) {
         let call = |node: &NodeId| self.connections.call(&self.registry, *node, request());
         join_all(self.registry.nodes.keys().map(call)).await;
     }
@@ -199,12 +202,13 @@ impl Admin {
             if Instant::now() >= deadline {
                 return Err(AdminError::NoLeader);
             }
+
             // The first set may have other nodes or addresses by now. Without a leader, the newest
             // copy of the registry is the best that can be had.
             let call = |node| self.connections.call(&known, node, Request::Describe(None));
+            let copies = join_all(known.nodes_of(FIRST_SET).map(call));
             let current = timeout_at(deadline, self.location.read_registry(&self.network));
-            let (copies, current) =
-                join(join_all(known.nodes_of(FIRST_SET).map(call)), current).await;
+            let (copies, current) = join(copies, current).await;
             for reply in copies {
                 if let Ok(Reply::Description(Description { member: Some((_, newer)), .. })) = reply
                     && newer.version > self.registry.version

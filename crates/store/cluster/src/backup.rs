@@ -22,11 +22,16 @@
 //! # let timeout = std::time::Duration::from_secs(60);
 //! # let client = cluster::Client::connect(node.addr()).await?.with_timeout(timeout);
 //! client.put("ada", "100").await?;
+//!
 //! let mut backup = client.store().backup().await?;
-//! let (time, summary) = (std::time::SystemTime::now().into(), backup.summary());
+//! let header = Header {
+//!     cluster: Default::default(),
+//!     time: std::time::SystemTime::now().into(),
+//!     summary: backup.summary(),
+//!     last_token: client.locks().skip_tokens(lockmgr::Token(0), timeout).await?,
+//! };
+//!
 //! let mut file = Vec::new();
-//! let last_token = client.locks().skip_tokens(lockmgr::Token(0), timeout).await?;
-//! let header = Header { cluster: Default::default(), time, summary, last_token };
 //! let mut writer = Writer::new(&mut file, header)?;
 //! while let Some(page) = backup.next_page().await? {
 //!     for (key, entry) in page {
@@ -122,13 +127,14 @@ pub struct Writer<W: Write> {
 impl<W: Write> Writer<W> {
     /// Begins a backup with its header.
     pub fn new(output: W, header: Header) -> io::Result<Self> {
-        let Header { cluster, time, summary, last_token } = header;
         let output = BufWriter::with_capacity(BUFFER_BYTES, output);
         let mut writer = Self { output, totals: Totals::default() };
         writer.write(MAGIC)?;
         writer.write(&FORMAT_VERSION.to_le_bytes())?;
-        let header = codec::encode(&(cluster, time, summary, last_token), MAX_RECORD_BYTES);
-        writer.write_record(&header.map_err(io::Error::other)?)?;
+
+        let Header { cluster, time, summary, last_token } = header;
+        let record = codec::encode(&(cluster, time, summary, last_token), MAX_RECORD_BYTES);
+        writer.write_record(&record.map_err(io::Error::other)?)?;
         Ok(writer)
     }
 
@@ -205,6 +211,7 @@ impl<R: Read> Reader<R> {
     pub fn open(input: R) -> Result<(Self, Header), ReadError> {
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
         let mut reader = Self { input, totals: Totals::default() };
+
         // Byte by byte, so that a short file of another kind does not count as incomplete.
         for expected in MAGIC {
             if reader.read()? != [*expected] {
@@ -215,6 +222,7 @@ impl<R: Read> Reader<R> {
         if version != FORMAT_VERSION {
             return Err(ReadError::OtherVersion(version));
         }
+
         let header = codec::decode(&reader.read_record()?, MAX_RECORD_BYTES);
         let (cluster, time, summary, last_token) = header.map_err(|_| INVALID_RECORD)?;
         Ok((reader, Header { cluster, time, summary, last_token }))
@@ -224,13 +232,17 @@ impl<R: Read> Reader<R> {
     pub fn next_key(&mut self) -> Result<Option<Put>, ReadError> {
         let record = self.read_record()?;
         if record.is_empty() {
-            return self.read_trailer().map(|()| None);
+            self.read_trailer()?;
+            return Ok(None);
         }
+
         self.totals.keys += 1;
-        let is_within_limits =
-            |(key, value, _): &Put| key.len() <= MAX_KEY && value.len() <= MAX_VALUE;
-        let put = codec::decode(&record, MAX_RECORD_BYTES).ok().filter(is_within_limits);
-        put.map(Some).ok_or(INVALID_RECORD)
+        let (key, value, deadline): Put =
+            codec::decode(&record, MAX_RECORD_BYTES).map_err(|_| INVALID_RECORD)?;
+        if key.len() > MAX_KEY || value.len() > MAX_VALUE {
+            return Err(INVALID_RECORD);
+        }
+        Ok(Some((key, value, deadline)))
     }
 
     /// Returns the totals so far.
@@ -240,11 +252,14 @@ impl<R: Read> Reader<R> {
 
     fn read_trailer(&mut self) -> Result<(), ReadError> {
         let keys = u64::from_le_bytes(self.read()?);
+        // The checksum does not cover itself, so the totals are taken before it is read.
         let totals = self.totals.with_checksum();
-        if (keys, u32::from_le_bytes(self.read()?)) != (totals.keys, totals.checksum) {
+        let checksum = u32::from_le_bytes(self.read()?);
+        if keys != totals.keys || checksum != totals.checksum {
             return Err(ReadError::Damaged("its checksum does not match"));
         }
         self.totals = totals;
+
         match self.input.by_ref().bytes().next().transpose()? {
             Some(_) => Err(ReadError::Damaged("other data follows its end")),
             None => Ok(()),

@@ -96,6 +96,7 @@ impl Client {
     ) -> Result<Self, Error> {
         let addrs: Vec<_> = addrs.split(',').map(|addr| Addr::from(addr.trim())).collect();
         let location = discover(&network, &addrs, cluster, DEFAULT_TIMEOUT).await?;
+
         let seed = random_nonce();
         let store = datastore::Client::new(location.store(&network, seed).into(), seed);
         let transactions = store.txn2pc().clone();
@@ -120,15 +121,18 @@ impl Client {
         let mut store = self.store.shardkv().clone();
         store.timeout = time_limit;
         let deadline = store.deadline();
+
         let map = match store.map() {
             Some(map) => map,
             None => store.latest_map().await?.into(),
         };
+
         // The map may be from before the first join. Asking for a group that it lacks renews it.
         let gids: BTreeSet<_> = map.groups.keys().copied().chain([FIRST_SET]).collect();
         let ask =
             |gid| Box::pin(store.request(GroupQuery { gid, query: Query::TopLayer }, deadline));
-        Ok(select_ok(gids.into_iter().map(ask)).await.map(drop)?)
+        select_ok(gids.into_iter().map(ask)).await?;
+        Ok(())
     }
 
     /// Returns the value of `key`.

@@ -75,7 +75,7 @@ impl Config {
             leader_lease: false,
             quota_bytes: wal::space::DEFAULT_QUOTA_BYTES,
             memory: None,
-            snapshot_bytes: paxosrsm::core::Config::new(<_>::default()).snapshot_bytes,
+            snapshot_bytes: paxosrsm::core::Config::new(Default::default()).snapshot_bytes,
             remarks: Vec::new(),
             storage: Arc::new(Directory(data.as_ref().to_owned())),
             network: Arc::new(TcpNetwork),
@@ -83,30 +83,45 @@ impl Config {
         }
     }
 
+    /// Fails if the options are invalid by themselves.
     pub(crate) fn validate(&self) -> Result<(), NodeError> {
-        let mut names = self.join.iter().chain(&self.advertise).chain([&self.listen]);
-        let problem = if self.replicas.is_some_and(|count| ![1, 3, 5].contains(&count)) {
-            "--replicas must be 1, 3 or 5, because an even number tolerates no more failures".into()
-        } else if self.is_single_node && !self.join.is_empty() {
-            "--single-node admits no other nodes: omit it or --join".into()
-        } else if self.advertise.as_ref().is_some_and(is_wildcard) {
-            "no other node can reach a wildcard address: give --advertise this machine's name"
-                .into()
-        } else if self.join.iter().any(is_wildcard) {
-            "--join has a wildcard address: list the names at which the nodes reach each other"
-                .into()
-        } else if self.down_after < crate::overview::MAX_SILENCE {
-            "--down-after must be at least 2s, or a busy node would be replaced".into()
-        } else if self.join.len() > MAX_NODES {
-            format!("--join has more than {MAX_NODES} addresses: three are enough")
-        } else if self.zone.len() > MAX_NAME_BYTES
-            || names.any(|it| it.as_str().len() > MAX_NAME_BYTES)
+        let invalid = |problem: &str| Err(NodeError::Config(problem.to_owned()));
+        if self.replicas.is_some_and(|count| ![1, 3, 5].contains(&count)) {
+            return invalid(
+                "--replicas must be 1, 3 or 5, because an even number tolerates no more failures",
+            );
+        }
+        if self.is_single_node && !self.join.is_empty() {
+            return invalid("--single-node admits no other nodes: omit it or --join");
+        }
+        if self.advertise.as_ref().is_some_and(is_wildcard) {
+            return invalid(
+                "no other node can reach a wildcard address: give --advertise this machine's name",
+            );
+        }
+        if self.join.iter().any(is_wildcard) {
+            return invalid(
+                "--join has a wildcard address: list the names at which the nodes reach each other",
+            );
+        }
+        if self.down_after < crate::overview::MAX_SILENCE {
+            return invalid("--down-after must be at least 2s, or a busy node would be replaced");
+        }
+        if self.join.len() > MAX_NODES {
+            return invalid(&format!(
+                "--join has more than {MAX_NODES} addresses: three are enough"
+            ));
+        }
+
+        let mut addrs = self.join.iter().chain(&self.advertise).chain([&self.listen]);
+        if self.zone.len() > MAX_NAME_BYTES
+            || addrs.any(|addr| addr.as_str().len() > MAX_NAME_BYTES)
         {
-            format!("an address or a zone has more than {MAX_NAME_BYTES} bytes: shorten it")
-        } else {
-            return Ok(());
-        };
-        Err(NodeError::Config(problem))
+            return invalid(&format!(
+                "an address or a zone has more than {MAX_NAME_BYTES} bytes: shorten it"
+            ));
+        }
+        Ok(())
     }
 }
 

@@ -67,10 +67,13 @@ impl Location {
     /// Returns connections to the sharded store. `seed` randomizes their backoff.
     #[must_use]
     pub fn store(&self, network: &Arc<dyn Network>, seed: u64) -> shardkv::Connections {
-        let shared = Arc::clone(network);
         let identity = Identity::client_of(self.cluster);
-        let groups =
-            paxosrsm::client::Connections::with_identity(shared, identity, [].into(), seed);
+        let groups = paxosrsm::client::Connections::with_identity(
+            Arc::clone(network),
+            identity,
+            BTreeMap::new(),
+            seed,
+        );
         shardkv::Connections::from_parts(groups, self.connect(network, seed ^ 1))
     }
 
@@ -94,6 +97,7 @@ impl Location {
                 Some(addrs_of(&location.read_registry(network).await?, FIRST_SET))
             })
         });
+
         let identity = Identity::client_of(self.cluster);
         let addrs = self.first_set.clone();
         paxosrsm::client::Connections::with_identity(Arc::clone(network), identity, addrs, seed)
@@ -105,20 +109,26 @@ impl Location {
     pub(crate) async fn read_registry(&self, network: &Arc<dyn Network>) -> Option<Registry> {
         let mut reads: FuturesUnordered<_> =
             self.given.iter().map(|addr| self.read_through(network, addr)).collect();
-        loop {
-            if let Some(registry) = reads.next().await? {
-                return Some(registry);
+        while let Some(read) = reads.next().await {
+            if read.is_some() {
+                return read;
             }
         }
+        None
     }
 
+    /// Reads the registry from the first set that the node at `addr` knows.
     async fn read_through(&self, network: &Arc<dyn Network>, addr: &Addr) -> Option<Registry> {
         let node = describe(network, addr.as_str(), None, CONNECT_TIMEOUT).await.ok()?;
         let (_, copy) = node.member.filter(|(_, copy)| copy.cluster == self.cluster)?;
         let connections = Connections::new(network, &Identity::client_of(self.cluster));
         let registry = connections.read_from_any(&copy.with_addresses(&node.addresses)).await?;
+
         // The registry of a new cluster is empty until its founder has logged the first change.
-        (registry.version > 0).then(|| registry.with_addresses(&node.addresses))
+        if registry.version == 0 {
+            return None;
+        }
+        Some(registry.with_addresses(&node.addresses))
     }
 }
 
@@ -142,6 +152,7 @@ pub(crate) async fn find_registry(
     Err(AdminError::Unreachable(causes.join(", ")))
 }
 
+/// Asks the node at `addr` for its registry until `deadline`. An error is the last cause of failure.
 async fn ask_until(
     network: &Arc<dyn Network>,
     addr: &Addr,
@@ -150,14 +161,8 @@ async fn ask_until(
 ) -> Result<Registry, String> {
     loop {
         let time_left = deadline.saturating_duration_since(Instant::now());
-        let cause = match describe(
-            network,
-            addr.as_str(),
-            None,
-            time_left.clamp(RETRY_INTERVAL, SLOW_CONNECT_TIMEOUT),
-        )
-        .await
-        {
+        let connect_timeout = time_left.clamp(RETRY_INTERVAL, SLOW_CONNECT_TIMEOUT);
+        let cause = match describe(network, addr.as_str(), None, connect_timeout).await {
             Ok(Description { member: Some((_, registry)), .. })
                 if cluster.is_some_and(|id| id != registry.cluster) =>
             {
@@ -169,14 +174,13 @@ async fn ask_until(
                 return Ok(registry.with_addresses(&addresses));
             }
             Ok(Description { join, .. }) => {
-                format!(
-                    "it is new, and waits for the nodes of --join {}",
-                    Vec::from_iter(join).join(",")
-                )
+                let join: Vec<_> = join.into_iter().collect();
+                format!("it is new, and waits for the nodes of --join {}", join.join(","))
             }
             Err(Failure::Denied(cause)) => return Err(format!("{addr} ({cause})")),
             Err(cause) => cause.to_string(),
         };
+
         if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(format!("{addr} ({cause})"));
         }

@@ -112,6 +112,7 @@ pub(crate) fn connect(
         Request::Unreached => 2 * CALL_TIMEOUT,
         _ => CALL_TIMEOUT,
     };
+
     let service = SERVICE.to_owned();
     let limits = ConnectionLimits::CLIENT;
     let seed = net::random_nonce();
@@ -142,6 +143,7 @@ pub(crate) async fn ask(
     request: Request,
     connect_timeout: Duration,
 ) -> Result<Reply, Failure> {
+    // The handshake names the node and its cluster, so the first step finds out who is there.
     let addr = Addr::from(addr);
     let hello = Identity::client().hello(INFO_SERVICE);
     let info = fetch_info(&**network, &addr, &hello, connect_timeout).await;
@@ -155,9 +157,12 @@ pub(crate) async fn ask(
     if !info.services.iter().any(|name| name == SERVICE) {
         return Err(Failure::Other("it runs `synod serve`, not `synod start`".to_owned()));
     }
-    // A server without a cluster id admits only callers that name a node.
-    let identity =
-        cluster.or(info.cluster).map_or_else(|| Identity::caller(Some(NO_ID)), Identity::client_of);
+
+    let identity = match cluster.or(info.cluster) {
+        Some(cluster) => Identity::client_of(cluster),
+        // A server without a cluster id admits only callers that name a node.
+        None => Identity::caller(Some(NO_ID)),
+    };
     match connect(network, identity, [(info.node, addr)].into()).call(info.node, request).await {
         Ok(Reply::Unavailable(reason)) => Err(Failure::Other(reason)),
         Err(CallError::Denied(denied)) => Err(Failure::Denied(denied.to_string())),

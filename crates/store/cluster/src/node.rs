@@ -44,6 +44,7 @@ impl Node {
     /// If the options are invalid, or the address or the data directory cannot be used.
     pub async fn start(config: Config) -> Result<Self, NodeError> {
         config.validate()?;
+
         let listener = config.network.listen(&config.listen).await;
         let listener = listener.map_err(OpenError::listen(&config.listen))?;
         Self::spawn(config, listener)
@@ -55,6 +56,7 @@ impl Node {
         let addr = listener.addr();
         entry::check_addresses(&config, &addr)?;
         let (dir, file) = DataDir::open(Arc::clone(&config.storage))?;
+
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(run(config, listener, dir, file, shutdown.clone()));
         Ok(Self { addr, shutdown, task: AbortOnDropHandle::new(task) })
@@ -80,6 +82,7 @@ impl Node {
     }
 }
 
+/// Runs the node, and routes the connections to its port for as long.
 async fn run(
     config: Config,
     listener: Box<dyn Listener>,
@@ -89,35 +92,48 @@ async fn run(
 ) -> Result<(), NodeError> {
     let router = Arc::new(Router::new(Arc::clone(&config.network)));
     let bound = listener.addr();
-    let live = async {
-        let instance = net::random_nonce();
-        let enter = entry::enter(&config, &router, &bound, instance, &dir, file);
-        let Some(file) = shutdown.run_until_cancelled(enter).await.transpose()? else {
-            return Ok(());
-        };
-        // Nobody may learn the id from this node before it is durable.
-        dir.save(&file)?;
-        tracing::info!(
-            "this is node {} of cluster {}, at {}",
-            file.id.0,
-            file.registry.cluster,
-            file.address
-        );
-        let host = Arc::new(Host::new(config.clone(), Arc::clone(&router), instance, &file));
-        let server = service::start(&host);
-        let mut replicas = Replicas::new(Arc::clone(&host), dir, file);
-        let result = tokio::select! {
-            result = replicas.run(&shutdown) => result,
-            error = host.search() => Err(error),
-            never = leader::run(&host) => match never {},
-            never = handover::run(&host) => match never {},
-        };
-        let stopped = replicas.shutdown().await;
-        drop(server.stop().await);
-        result.and(stopped)
-    };
     tokio::select! {
-        result = live => result,
+        result = enter_and_serve(&config, &router, &bound, dir, file, &shutdown) => result,
         never = Arc::clone(&router).serve(listener) => match never {},
     }
+}
+
+/// Enters the cluster, and runs the node's tasks until one of them ends.
+async fn enter_and_serve(
+    config: &Config,
+    router: &Arc<Router>,
+    bound: &Addr,
+    dir: DataDir,
+    file: Option<NodeFile>,
+    shutdown: &CancellationToken,
+) -> Result<(), NodeError> {
+    let instance = net::random_nonce();
+    let enter = entry::enter(config, router, bound, instance, &dir, file);
+    let Some(file) = shutdown.run_until_cancelled(enter).await.transpose()? else {
+        return Ok(());
+    };
+
+    // Nobody may learn the id from this node before it is durable.
+    dir.save(&file)?;
+    tracing::info!(
+        "this is node {} of cluster {}, at {}",
+        file.id.0,
+        file.registry.cluster,
+        file.address
+    );
+
+    let host = Arc::new(Host::new(config.clone(), Arc::clone(router), instance, &file));
+    let server = service::start(&host);
+    let mut replicas = Replicas::new(Arc::clone(&host), dir, file);
+    let result = tokio::select! {
+        result = replicas.run(shutdown) => result,
+        error = host.search() => Err(error),
+        never = leader::run(&host) => match never {},
+        never = handover::run(&host) => match never {},
+    };
+
+    // The replicas hand their leadership over, also if the node stops because of an error.
+    let stopped = replicas.shutdown().await;
+    let _ = server.stop().await;
+    result.and(stopped)
 }

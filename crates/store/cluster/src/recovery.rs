@@ -9,7 +9,9 @@
 //! let node = cluster::recovery::StoppedNode::open(config.storage)?;
 //! let timeout = std::time::Duration::from_secs(5);
 //! let recovery = node.prepare(&config.network, &config.join, timeout).await?;
-//! recovery.remarks().iter().for_each(|remark| println!("{remark}"));
+//! for remark in recovery.remarks() {
+//!     println!("{remark}");
+//! }
 //! recovery.save()
 //! # }
 //! ```
@@ -93,10 +95,10 @@ impl StoppedNode {
     ///
     /// If the directory is in use or damaged, or the node is a spare or was removed.
     pub fn open(storage: Arc<dyn Storage>) -> Result<Self, RecoveryError> {
-        let (dir, file, set) = open_directory(storage)?;
-        let mut files = Files { dir, file, replicas: Vec::new(), others: BTreeSet::new() };
+        let mut files = Files::open(storage)?;
+        let set = files.set()?;
         let group = files.read(GroupId::Shards(set), Store::new(set))?;
-        let services = (set == FIRST_SET).then(|| files.read_services()).transpose()?;
+        let services = if set == FIRST_SET { Some(files.read_services()?) } else { None };
         Ok(Self { files, set, group, services })
     }
 
@@ -128,12 +130,16 @@ impl StoppedNode {
     ) -> Result<Recovery, RecoveryError> {
         let cluster = self.files.file.registry.cluster;
         check_others_are_down(&**network, Some(cluster), &self.files.others).await?;
+
         let mut view = self.survey(network, self.files.file.registry.clone(), addrs).await?;
-        // The copies of the nodes are committed, so they win over a log with the same version.
-        let logged = self.services.as_mut().map(|it| it.registry.machine_mut().service().clone());
-        if let Some(logged) = logged.filter(|it| it.version > view.registry.version) {
-            view = self.survey(network, logged, addrs).await?;
+        if let Some(services) = &mut self.services {
+            // The copies of the nodes are committed, so they win over a log with the same version.
+            let logged = services.registry.machine_mut().service().clone();
+            if logged.version > view.registry.version {
+                view = self.survey(network, logged, addrs).await?;
+            }
         }
+
         let group = &mut self.group;
         let file = &mut self.files.file;
         let remarks = match &mut self.services {
@@ -159,10 +165,13 @@ impl StoppedNode {
         if view.registry.set_of(self.id()) != Some(self.set) {
             return Err(RecoveryError::Removed(self.id()));
         }
+
         let is_member =
             |node: &NodeId| GroupId::of_set(self.set).any(|group| view.has_data(group, *node));
-        let running = view.registry.nodes_of(self.set).find(is_member);
-        running.map_or(Ok(view), |node| Err(RecoveryError::MemberIsUp(node)))
+        if let Some(node) = view.registry.nodes_of(self.set).find(is_member) {
+            return Err(RecoveryError::MemberIsUp(node));
+        }
+        Ok(view)
     }
 }
 
@@ -183,6 +192,7 @@ impl Recovery {
     pub fn save(self) -> Result<(), RecoveryError> {
         let StoppedNode { files, group, services, .. } = self.node;
         group.save()?;
+
         let Some(Services { registry, shardmaster, locks }) = services else { return Ok(()) };
         shardmaster.save()?;
         locks.save()?;
@@ -201,23 +211,24 @@ impl Recovery {
 ///
 /// If the directory is in use or damaged, or the node is a spare.
 pub fn read_keys(storage: Arc<dyn Storage>) -> Result<BTreeMap<Bytes, Entry>, RecoveryError> {
-    let (dir, file, set) = open_directory(storage)?;
-    let storage = dir.open_replica(&file, GroupId::Shards(set))?;
-    let state = Survivor::read_state(file.id, storage, Store::new(set))?;
-    let group = state.group();
-    // A group that finds itself outdated stops serving, and keeps its shards without an owner.
-    let stopped = group.retired().filter(|(.., it)| !it.to.is_some() && !it.is_dropped);
-    let served = group.owned().filter(|(_, it)| it.phase.is_serving());
-    let shards = stopped.map(|(.., it)| &it.shard).chain(served.map(|(_, it)| &it.shard));
-    Ok(shards.flat_map(|shard| shard.table().iter_from(&[])).collect())
-}
+    let files = Files::open(storage)?;
+    let set = files.set()?;
+    let storage = files.dir.open_replica(&files.file, GroupId::Shards(set))?;
+    let state = Survivor::read_state(files.file.id, storage, Store::new(set))?;
 
-/// Locks the directory of a node, and returns it with the node's file and set.
-fn open_directory(storage: Arc<dyn Storage>) -> Result<(DataDir, NodeFile, Gid), RecoveryError> {
-    let (dir, file) = DataDir::open(storage)?;
-    let file = file.ok_or_else(|| RecoveryError::refused("the directory holds no node"))?;
-    let set = file.replicas.first().ok_or(RecoveryError::Spare(file.id))?.set();
-    Ok((dir, file, set))
+    let mut keys = BTreeMap::new();
+    // A group that finds itself outdated stops serving, and keeps its shards without an owner.
+    for (.., retired) in state.group().retired() {
+        if !retired.to.is_some() && !retired.is_dropped {
+            keys.extend(retired.shard.table().iter_from(&[]));
+        }
+    }
+    for (_, owned) in state.group().owned() {
+        if owned.phase.is_serving() {
+            keys.extend(owned.shard.table().iter_from(&[]));
+        }
+    }
+    Ok(keys)
 }
 
 /// Lets a group catch up with the running shardmaster of `cluster`, which has a node at `addrs`.
@@ -270,14 +281,15 @@ impl Services {
         }
         remarks.push(shards::prepare_master(shardmaster, &store).await);
 
+        // The group catches up with that shardmaster. It calls the others with the identity of its node.
         let identity = Identity::fixed(registry.cluster, file.id);
         let as_node = paxosrsm::client::Connections::with_identity(
             Arc::clone(network),
             identity,
-            [].into(),
+            BTreeMap::new(),
             seed,
         );
-        let master = Master::Recovered(shardmaster, &as_node);
+        let master = Master::Recovered { state: shardmaster, as_node: &as_node };
         remarks.push(shards::catch_up(group, master, &store, timeout).await?);
 
         self.locks.machine_mut().revoke_all(SKIPPED_TOKENS);
@@ -285,7 +297,8 @@ impl Services {
             "all lock sessions end: start the node only once the longest lease has run out";
         remarks.push(remark.to_owned());
 
-        // The planner would miss those that were leaving already.
+        // The other nodes of the set are displaced here, because the planner would miss those that
+        // were leaving already.
         let others: Vec<_> = registry.nodes_of(FIRST_SET).filter(|node| *node != file.id).collect();
         registry.displaced.extend(others);
         registry.skip_ids();
@@ -305,8 +318,21 @@ struct Files {
 }
 
 impl Files {
+    /// Locks the directory of a node, and reads the node's file.
+    fn open(storage: Arc<dyn Storage>) -> Result<Self, RecoveryError> {
+        let (dir, file) = DataDir::open(storage)?;
+        let file = file.ok_or_else(|| RecoveryError::refused("the directory holds no node"))?;
+        Ok(Self { dir, file, replicas: Vec::new(), others: BTreeSet::new() })
+    }
+
+    /// Returns the set whose replicas the node has. Fails for a spare.
+    fn set(&self) -> Result<Gid, RecoveryError> {
+        let group = self.file.replicas.first().ok_or(RecoveryError::Spare(self.file.id))?;
+        Ok(group.set())
+    }
+
     fn read_services(&mut self) -> Result<Services, RecoveryError> {
-        let shardmaster = ShardMaster::new(<_>::default(), shardmaster::DEFAULT_SHARDS);
+        let shardmaster = ShardMaster::new(Default::default(), shardmaster::DEFAULT_SHARDS);
         Ok(Services {
             registry: self.read(GroupId::Registry, Sessions::new(Registry::default()))?,
             shardmaster: self.read(GroupId::Shardmaster, Sessions::new(shardmaster))?,
@@ -314,6 +340,7 @@ impl Files {
         })
     }
 
+    /// Reads the replica of `group`, whose state machine began as `initial`.
     fn read<M: StateMachine>(
         &mut self,
         group: GroupId,
@@ -323,6 +350,7 @@ impl Files {
             let reason = format!("this directory has no replica of {group}: use another");
             return Err(RecoveryError::Refused(reason));
         }
+
         let storage = self.dir.open_replica(&self.file, group)?;
         if storage.cluster.is_removed(storage.group) {
             return Err(RecoveryError::Removed(self.file.id));
@@ -332,6 +360,7 @@ impl Files {
             Err(SurvivorError::NoMember) => return Err(RecoveryError::Removed(self.file.id)),
             result => result?,
         };
+
         let applied = survivor.applied();
         let membership = Arc::clone(survivor.membership());
         self.replicas.push(ReplicaSummary { group, applied, membership });

@@ -201,8 +201,14 @@ impl Service for Registry {
         if version != self.version || is_early {
             return Response(Err(Refusal::Outdated));
         }
+
+        // A change may be refused halfway, so it is made on a copy.
         let mut next = Self { version: version + 1, ..self.clone() };
-        Response(next.change(change).map(|()| *self = next))
+        let result = next.change(change);
+        if result.is_ok() {
+            *self = next;
+        }
+        Response(result)
     }
 
     fn query(&self, (): ()) -> Self {
@@ -211,7 +217,10 @@ impl Service for Registry {
 
     /// Only nodes change the registry, because they check what it cannot.
     fn validate_command(sender: Option<NodeId>, _: &Command) -> Result<(), RequestError> {
-        sender.map(drop).ok_or(RequestError::Malformed)
+        if sender.is_none() {
+            return Err(RequestError::Malformed);
+        }
+        Ok(())
     }
 
     /// A repeated command names an old version, and is refused.
@@ -230,53 +239,50 @@ impl Registry {
             }
             Change::Register(entry) => self.register(entry)?,
             Change::Move(node, address, zone) => {
-                let entry = self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?;
+                let entry = self.entry_mut(node)?;
                 entry.address = address;
                 entry.zone = zone;
                 require(entry.is_valid())?;
             }
             Change::Report(node, build) => {
-                let entry = self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?;
+                let entry = self.entry_mut(node)?;
                 entry.build = build;
                 require(entry.is_valid())?;
             }
             Change::Assign(node, gid) => self.assign(node, gid)?,
             Change::Leave { node, successor, drain } => {
-                self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?.is_leaving = true;
+                self.entry_mut(node)?.is_leaving = true;
                 if let Some(successor) = successor {
-                    self.assign(successor, self.set_of(node).ok_or(Refusal::Invalid)?)?;
+                    let gid = self.set_of(node).ok_or(Refusal::Invalid)?;
+                    self.assign(successor, gid)?;
                 }
-                drain.map_or(Ok(()), |gid| self.change(Change::Drain(gid)))?;
+                if let Some(gid) = drain {
+                    self.drain(gid)?;
+                }
             }
             Change::Stay { node, successor, resume } => self.stay(node, successor, resume)?,
             Change::Displace(node) => {
-                self.change(Change::Leave { node, successor: None, drain: None })?;
+                self.entry_mut(node)?.is_leaving = true;
                 self.displaced.insert(node);
             }
             Change::Retire(node) => {
-                require(self.nodes.remove(&node).is_some_and(|entry| entry.is_leaving))?;
+                let entry = self.nodes.remove(&node).ok_or(Refusal::Invalid)?;
+                require(entry.is_leaving)?;
                 for set in self.sets.values_mut() {
                     set.nodes.remove(&node);
                 }
                 self.retired.insert(node);
             }
-            Change::Form(nodes) => {
-                self.last_gid.0 = self.last_gid.0.checked_add(1).ok_or(Refusal::Full)?;
-                let founder = *nodes.first().ok_or(Refusal::Invalid)?;
-                let set = ReplicaSet { nodes: BTreeSet::new(), founder, phase: Phase::Founding };
-                self.sets.insert(self.last_gid, set);
-                nodes.into_iter().try_for_each(|node| self.assign(node, self.last_gid))?;
-            }
+            Change::Form(nodes) => self.form(nodes)?,
             Change::Admit(gid) => {
-                let set = self.sets.get_mut(&gid).filter(|set| set.phase == Phase::Founding);
-                set.ok_or(Refusal::Invalid)?.phase = Phase::Serving;
+                let set = self.set_mut(gid)?;
+                require(set.phase == Phase::Founding)?;
+                set.phase = Phase::Serving;
             }
-            Change::Drain(gid) => {
-                let set = self.sets.get_mut(&gid).filter(|_| gid != FIRST_SET);
-                set.ok_or(Refusal::Invalid)?.phase = Phase::Draining;
-            }
+            Change::Drain(gid) => self.drain(gid)?,
             Change::Drop(gid) => {
-                require(self.sets.remove(&gid).is_some_and(|set| set.phase == Phase::Draining))?;
+                let set = self.sets.remove(&gid).ok_or(Refusal::Invalid)?;
+                require(set.phase == Phase::Draining)?;
                 self.dropped.insert(gid);
             }
         }
@@ -289,9 +295,31 @@ impl Registry {
         if self.node_with(entry.disk).is_some() {
             return Ok(());
         }
-        let id = self.last_node.0.checked_add(1).filter(|_| self.nodes.len() < MAX_NODES);
-        self.last_node = NodeId(id.ok_or(Refusal::Full)?);
+
+        if self.nodes.len() >= MAX_NODES {
+            return Err(Refusal::Full);
+        }
+        self.last_node.0 = self.last_node.0.checked_add(1).ok_or(Refusal::Full)?;
         self.nodes.insert(self.last_node, entry);
+        Ok(())
+    }
+
+    fn form(&mut self, nodes: BTreeSet<NodeId>) -> Result<(), Refusal> {
+        self.last_gid.0 = self.last_gid.0.checked_add(1).ok_or(Refusal::Full)?;
+        let founder = *nodes.first().ok_or(Refusal::Invalid)?;
+
+        // The set begins empty, so that `assign` checks each node.
+        let set = ReplicaSet { nodes: BTreeSet::new(), founder, phase: Phase::Founding };
+        self.sets.insert(self.last_gid, set);
+        for node in nodes {
+            self.assign(node, self.last_gid)?;
+        }
+        Ok(())
+    }
+
+    fn drain(&mut self, gid: Gid) -> Result<(), Refusal> {
+        require(gid != FIRST_SET)?;
+        self.set_mut(gid)?.phase = Phase::Draining;
         Ok(())
     }
 
@@ -301,21 +329,32 @@ impl Registry {
         successor: Option<NodeId>,
         resume: Option<Gid>,
     ) -> Result<(), Refusal> {
-        self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?.is_leaving = false;
-        if let Some(node) = successor {
-            self.change(Change::Leave { node, successor: None, drain: None })?;
+        self.entry_mut(node)?.is_leaving = false;
+        if let Some(successor) = successor {
+            self.entry_mut(successor)?.is_leaving = true;
         }
         if let Some(gid) = resume {
-            let set = self.sets.get_mut(&gid).filter(|set| set.phase == Phase::Draining);
-            set.ok_or(Refusal::Invalid)?.phase = Phase::Serving;
+            let set = self.set_mut(gid)?;
+            require(set.phase == Phase::Draining)?;
+            set.phase = Phase::Serving;
         }
+
+        // The set may have been filled while the node was leaving.
         require(self.set_of(node).is_none_or(|gid| self.staying(gid).count() <= self.replicas))
     }
 
     fn assign(&mut self, node: NodeId, gid: Gid) -> Result<(), Refusal> {
         require(self.is_spare(node) && self.staying(gid).count() < self.replicas)?;
-        self.sets.get_mut(&gid).ok_or(Refusal::Invalid)?.nodes.insert(node);
+        self.set_mut(gid)?.nodes.insert(node);
         Ok(())
+    }
+
+    fn entry_mut(&mut self, node: NodeId) -> Result<&mut NodeEntry, Refusal> {
+        self.nodes.get_mut(&node).ok_or(Refusal::Invalid)
+    }
+
+    fn set_mut(&mut self, gid: Gid) -> Result<&mut ReplicaSet, Refusal> {
+        self.sets.get_mut(&gid).ok_or(Refusal::Invalid)
     }
 
     /// Returns version 1 of a new cluster, in which `founder` is node 1 and the whole first set.
@@ -352,7 +391,9 @@ impl Registry {
     #[must_use]
     pub fn with_addresses(mut self, addresses: &BTreeMap<NodeId, String>) -> Self {
         for (node, entry) in &mut self.nodes {
-            entry.address = addresses.get(node).unwrap_or(&entry.address).clone();
+            if let Some(address) = addresses.get(node) {
+                entry.address.clone_from(address);
+            }
         }
         self
     }
@@ -456,8 +497,9 @@ impl GroupId {
 
     /// Iterates over the groups that a replica set holds.
     pub fn of_set(gid: Gid) -> impl Iterator<Item = Self> + Clone {
-        let count = if gid == FIRST_SET { 4 } else { 1 };
-        [Self::Shards(gid), Self::Registry, Self::Shardmaster, Self::Locks].into_iter().take(count)
+        let services: &[Self] =
+            if gid == FIRST_SET { &[Self::Registry, Self::Shardmaster, Self::Locks] } else { &[] };
+        std::iter::once(Self::Shards(gid)).chain(services.iter().copied())
     }
 
     /// Returns the set that holds this group.

@@ -60,15 +60,18 @@ impl Room {
     #[must_use]
     pub fn shortage(self, needed: Self) -> Option<Shortage> {
         let most = self.with_tolerance();
-        let resource = Resource::ALL.into_iter().find(|it| needed.of(*it) > most.of(*it))?;
+        let is_short = |resource: &Resource| needed.of(*resource) > most.of(*resource);
+        let resource = Resource::ALL.into_iter().find(is_short)?;
         Some(Shortage { resource, needed_bytes: needed.of(resource), bytes: self.of(resource) })
     }
 
     /// Combines two rooms, resource by resource.
     pub(crate) fn zip_with(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
-        let [memory_bytes, quota_bytes, disk_bytes] =
-            Resource::ALL.map(|it| combine(self.of(it), other.of(it)));
-        Self { memory_bytes, quota_bytes, disk_bytes }
+        Self {
+            memory_bytes: combine(self.memory_bytes, other.memory_bytes),
+            quota_bytes: combine(self.quota_bytes, other.quota_bytes),
+            disk_bytes: combine(self.disk_bytes, other.disk_bytes),
+        }
     }
 
     fn of(self, resource: Resource) -> u64 {

@@ -62,6 +62,7 @@ impl Router {
                 sleep(MIN_ACCEPT_BACKOFF).await;
                 continue;
             };
+
             // Callers that send nothing must not keep others out, so the oldest one makes room.
             handshakes.retain(|task: &AbortOnDropHandle<_>| !task.is_finished());
             if handshakes.len() >= MAX_HANDSHAKES {
@@ -75,13 +76,15 @@ impl Router {
 
     /// Closes the connection if its server does not run. A refusal would tell the caller that waiting
     /// cannot help, while the replica may be about to start.
-    async fn route(self: Arc<Self>, mut stream: Connection) -> Option<()> {
+    async fn route(self: Arc<Self>, mut stream: Connection) {
+        // The server reads the handshake again, so its bytes are kept.
         let mut head = Vec::new();
         let mut recorder = InspectReader::new(&mut stream, |bytes| head.extend_from_slice(bytes));
         let hello = read_hello(&mut recorder).await;
+
         let name = hello.map_or(crate::SERVICE, |hello| server_of(&hello.service));
-        let server = self.servers().get(name)?.clone();
-        server.send(net::unread(head, stream)).await.ok()
+        let Some(server) = self.servers().get(name).cloned() else { return };
+        let _ = server.send(net::unread(head, stream)).await;
     }
 
     /// Returns the connections for the server `name`, in place of any earlier listener.
@@ -106,6 +109,7 @@ impl Network for Router {
     }
 }
 
+/// The listener of one server, which yields the connections that the router passes on.
 struct Route {
     name: Addr,
     connections: mpsc::Receiver<Connection>,

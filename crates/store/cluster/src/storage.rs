@@ -118,17 +118,21 @@ impl NodeFile {
         let corrupt = || {
             NodeError::Damaged(format!("{dir} has a file `node` that is corrupt or not Synod's"))
         };
+
         let rest = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
         let (version, rest) = rest.ok_or_else(corrupt)?;
         let found = u32::from_le_bytes(*version);
-        let supported = FORMAT_VERSION;
-        if found != supported {
+        if found != FORMAT_VERSION {
             let file = NODE_FILE.to_owned();
+            let supported = FORMAT_VERSION;
             return Err(OpenError::UnknownVersion { dir, file, found, supported }.into());
         }
-        let checked = rest.split_first_chunk();
-        let checked = checked.filter(|(crc, body)| **crc == crc32c::crc32c(body).to_le_bytes());
-        checked.and_then(|(_, body)| record::decode(body).ok()).ok_or_else(corrupt)
+
+        let (checksum, body) = rest.split_first_chunk().ok_or_else(corrupt)?;
+        if u32::from_le_bytes(*checksum) != crc32c::crc32c(body) {
+            return Err(corrupt());
+        }
+        record::decode(body).map_err(|_| corrupt())
     }
 
     /// Returns the bytes of the file: `"SYNODNOD" version:u32 checksum:u32 record`. The integers are
@@ -158,18 +162,19 @@ impl DataDir {
         let dir = Self { root: storage.disk("")?, storage };
         let damaged =
             |problem: &str| NodeError::Damaged(format!("{} {problem}", dir.root.location()));
+
         let files = dir.root.list().map_err(failed)?;
         let present = dir.groups()?;
         if files.iter().any(|name| name == wal::directory::IDENTITY_FILE) {
             return Err(NodeError::OtherService(dir.root.location()));
         }
         if !files.iter().any(|name| name == NODE_FILE) {
-            return if present.is_empty() {
-                Ok((dir, None))
-            } else {
-                Err(damaged("has replicas, but has lost its file `node`"))
-            };
+            if !present.is_empty() {
+                return Err(damaged("has replicas, but has lost its file `node`"));
+            }
+            return Ok((dir, None));
         }
+
         let file = NodeFile::read(&*dir.root)?;
         if let Some(group) = file.replicas.difference(&present).next() {
             return Err(damaged(&format!("has lost its subdirectory {}", directory_name(*group))));
@@ -183,10 +188,12 @@ impl DataDir {
 
     /// Returns the id of a directory that has no node yet: the saved one, or else a new one.
     pub(crate) fn disk_id(&self) -> DiskId {
-        let saved = wal::directory::read_file(&*self.root, DISK_ID_FILE)
-            .ok()
-            .and_then(|it| it.try_into().ok());
-        saved.map_or_else(wal::random_disk_id, |bytes| DiskId(u64::from_le_bytes(bytes)))
+        if let Ok(saved) = wal::directory::read_file(&*self.root, DISK_ID_FILE)
+            && let Ok(bytes) = saved.try_into()
+        {
+            return DiskId(u64::from_le_bytes(bytes));
+        }
+        wal::random_disk_id()
     }
 
     /// Saves the id before the registry learns it. Otherwise each start that fails to save the node's
@@ -208,10 +215,14 @@ impl DataDir {
         } else {
             wal::directory::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?;
         }
+
         // The file has the id now, so it does not matter whether this succeeds.
-        drop(self.root.remove(DISK_ID_FILE));
-        let remove = |group: &GroupId| self.storage.remove(&directory_name(*group));
-        self.groups()?.difference(&file.replicas).try_for_each(remove).map_err(failed)
+        let _ = self.root.remove(DISK_ID_FILE);
+
+        for group in self.groups()?.difference(&file.replicas) {
+            self.storage.remove(&directory_name(*group)).map_err(failed)?;
+        }
+        Ok(())
     }
 
     /// Creates an empty replica, and saves `file` with it.
@@ -234,13 +245,16 @@ impl DataDir {
             OpenError::Empty { dir } => NodeError::Damaged(format!("{dir} has lost its files")),
             error => error.into(),
         })?;
+
         storage.cluster.save_id(file.registry.cluster).map_err(failed)?;
         if storage.cluster.id() != Some(file.registry.cluster) {
             return Err(NodeError::Damaged(format!(
                 "the replica of {group} is from another cluster"
             )));
         }
+
         // The replica has the log to itself, so its group id need not be a stream id.
+
         Ok(self.storage.adapt(NodeStorage { group: group.gid(), ..storage }))
     }
 
@@ -262,6 +276,7 @@ impl DataDir {
         result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
+    /// Returns the groups that have a subdirectory.
     fn groups(&self) -> Result<BTreeSet<GroupId>, NodeError> {
         let names = self.storage.list().map_err(failed)?;
         Ok(names.iter().filter_map(|name| group_of_directory(name)).collect())

@@ -1,6 +1,6 @@
 //! How a node enters its cluster: an empty one gets an id, and a restarted one checks its address.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use net::{Addr, ConnectionLimits, Identity, RpcService, Server, limits::CONNECT_TIMEOUT};
 use protocol::{ClusterId, NodeId};
@@ -20,13 +20,15 @@ use crate::{
     storage::{DataDir, NodeFile},
 };
 
-/// The range of the delay between two rounds of an empty node. It grows with the time waited.
-const RETRY_INTERVAL: (Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_millis(500));
-/// The time until a waiting node first says for whom, and between two such lines.
-/// The first line comes after the delay of an ordinary founding, which is no cause for a warning.
-const REPORT_INTERVAL: (Duration, Duration) =
-    (FOUNDING_DELAY.saturating_add(Duration::from_secs(1)), Duration::from_secs(10));
+/// The shortest delay between two rounds of an empty node. The delay grows with the time waited.
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The longest delay between two rounds of an empty node.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The time until a waiting node first says for whom. It is longer than the delay of an ordinary
+/// founding, which is no cause for a warning.
+const FIRST_REPORT_DELAY: Duration = FOUNDING_DELAY.saturating_add(Duration::from_secs(1));
+/// The time between two such lines.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long an empty node listens for a call from an existing cluster before it founds one.
 /// A node that has lost its leader must have time to begin its search, and then to connect.
@@ -34,12 +36,22 @@ const FOUNDING_DELAY: Duration = MAX_TIME_TO_SEARCH.saturating_add(CONNECT_TIMEO
 /// How long such a call keeps the nodes from founding.
 const CALLER_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The last call from a node of a cluster: its time, and the caller's address.
-type LastCall = watch::Sender<Option<(Instant, String)>>;
+/// A call from a node of a cluster.
+struct Call {
+    at: Instant,
+    /// The caller's address.
+    from: String,
+}
 
+type LastCall = watch::Sender<Option<Call>>;
+
+/// Returns `me` with the address of the last caller, if the call was recent.
 fn with_caller(me: &Description, last_call: &LastCall) -> Description {
-    let call = last_call.borrow().clone().filter(|(at, _)| at.elapsed() < CALLER_LIFETIME);
-    Description { caller: call.map(|(_, caller)| caller), ..me.clone() }
+    let caller = match &*last_call.borrow() {
+        Some(call) if call.at.elapsed() < CALLER_LIFETIME => Some(call.from.clone()),
+        _ => None,
+    };
+    Description { caller, ..me.clone() }
 }
 
 fn alone_error(bound: &Addr) -> NodeError {
@@ -70,8 +82,20 @@ pub(super) fn check_addresses(config: &Config, bound: &Addr) -> Result<(), NodeE
 
 /// Returns the address to advertise, if the options give one.
 fn own_address(config: &Config, bound: &Addr) -> Option<String> {
-    let listen = if config.listen.as_str().ends_with(":0") { bound } else { &config.listen };
-    config.advertise.as_ref().or((!is_wildcard(bound)).then_some(listen)).map(Addr::to_string)
+    if let Some(addr) = &config.advertise {
+        Some(addr.to_string())
+    } else if is_wildcard(bound) {
+        None
+    } else if has_any_port(config) {
+        Some(bound.to_string())
+    } else {
+        Some(config.listen.to_string())
+    }
+}
+
+/// Returns whether the node lets the system choose its port.
+fn has_any_port(config: &Config) -> bool {
+    config.listen.as_str().ends_with(":0")
 }
 
 /// Returns the address at which the node `me` has found itself.
@@ -100,14 +124,15 @@ pub(super) async fn enter(
         member: file.as_ref().map(|file| (file.id, file.registry.clone())),
         ..Description::default()
     };
+
     let last_call = LastCall::default();
     let description = me.clone();
     let calls = last_call.clone();
     let service = RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request| {
         std::future::ready(Ok(match request {
             Request::Describe(from) => {
-                if let Some(caller) = from.filter(|addr| addr.len() <= MAX_NAME_BYTES) {
-                    calls.send_replace(Some((Instant::now(), caller)));
+                if let Some(from) = from.filter(|addr| addr.len() <= MAX_NAME_BYTES) {
+                    calls.send_replace(Some(Call { at: Instant::now(), from }));
                 }
                 Reply::Description(with_caller(&description, &calls))
             }
@@ -119,6 +144,7 @@ pub(super) async fn enter(
         None => (Identity::founder(NO_ID), service.for_peers()),
     };
     let _server = Server::new(identity).mount(SERVICE, service).start(router.listener(SERVICE));
+
     match file {
         Some(file) => reenter(config, bound, &me, file).await,
         None => get_id(config, bound, dir, &me, &last_call).await,
@@ -133,10 +159,11 @@ async fn reenter(
     file: NodeFile,
 ) -> Result<NodeFile, NodeError> {
     check_settings(config, &file.registry)?;
-    let mut address = own_address(config, bound);
+    let address = own_address(config, bound);
     if address.as_ref() == Some(&file.address) {
         return Ok(file);
     }
+
     // Most likely the flags were forgotten, and the others could not reach the default address.
     if config.join.is_empty() && file.registry.nodes.len() > 1 {
         return Err(NodeError::Config(format!(
@@ -145,33 +172,36 @@ async fn reenter(
             file.address
         )));
     }
+
     // Two replicas with one disk id could each vote once. So this comes before they start.
-    match describe(&config.network, &file.address, None, CONNECT_TIMEOUT).await {
-        Ok(other) if other.instance == me.instance => {
-            _ = address.get_or_insert(file.address.clone());
-        }
+    let address = match describe(&config.network, &file.address, None, CONNECT_TIMEOUT).await {
+        // The old address still leads to this node.
+        Ok(other) if other.instance == me.instance => address.or(Some(file.address.clone())),
         Ok(other) if other.disk == me.disk => return Err(NodeError::Copy(file.address)),
-        _ if address.is_some() => {}
-        other => {
-            address = listed_address(me, &describe_all(&config.network, &me.join, None).await);
+        _ if address.is_some() => address,
+        other => match listed_address(me, &describe_all(&config.network, &me.join, None).await) {
             // The node's own name may not resolve yet.
-            let may_be_own = other.is_err() && me.join.contains(&file.address);
-            address = address.or(may_be_own.then(|| file.address.clone()));
-        }
-    }
+            None if other.is_err() && me.join.contains(&file.address) => Some(file.address.clone()),
+            listed => listed,
+        },
+    };
     let address = address.ok_or_else(|| no_address_error(bound))?;
     Ok(NodeFile { address, ..file })
 }
 
+/// Fails if the options contradict the cluster that has `registry`.
 fn check_settings(config: &Config, registry: &Registry) -> Result<(), NodeError> {
-    let problem = if config.replicas.is_some_and(|replicas| replicas != registry.replicas) {
-        format!("the cluster was founded with --replicas {}: omit that flag", registry.replicas)
-    } else if config.is_single_node && registry.nodes.len() > 1 {
-        "this node's cluster has other nodes: use --join in place of --single-node".to_owned()
-    } else {
-        return Ok(());
-    };
-    Err(NodeError::Config(problem))
+    if config.replicas.is_some_and(|replicas| replicas != registry.replicas) {
+        return Err(NodeError::Config(format!(
+            "the cluster was founded with --replicas {}: omit that flag",
+            registry.replicas
+        )));
+    }
+    if config.is_single_node && registry.nodes.len() > 1 {
+        let problem = "this node's cluster has other nodes: use --join in place of --single-node";
+        return Err(NodeError::Config(problem.to_owned()));
+    }
+    Ok(())
 }
 
 /// Fails if all other nodes refuse this one's certificate, or it theirs. If only some do, they may be
@@ -187,7 +217,10 @@ fn check_not_denied(me: &Description, answers: &Answers<Failure>) -> Result<(), 
             _ => return Ok(()),
         }
     }
-    error.map_or(Ok(()), Err)
+    match error {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 /// Founds or joins a cluster.
@@ -199,8 +232,10 @@ async fn get_id(
     last_call: &LastCall,
 ) -> Result<NodeFile, NodeError> {
     let started = Instant::now();
-    let may_be_called = !config.is_single_node && !config.listen.as_str().ends_with(":0");
-    let mut report_at = started + REPORT_INTERVAL.0;
+    let mut report_at = started + FIRST_REPORT_DELAY;
+    // No existing cluster can know a node that admits no others, or that has a random port.
+    let may_be_called = !config.is_single_node && !has_any_port(config);
+
     loop {
         let answers = describe_all(&config.network, &me.join, None).await;
         let address = own_address(config, bound).or_else(|| listed_address(me, &answers));
@@ -208,15 +243,19 @@ async fn get_id(
             return Err(no_address_error(bound));
         }
         check_not_denied(me, &answers)?;
-        let as_text = |answer: Result<_, Failure>| answer.map_err(|cause| cause.to_string());
-        let answers = answers.into_iter().map(|(addr, it)| (addr, as_text(it))).collect();
-        let zone = config.zone.clone();
+
+        let answers: Answers = answers
+            .into_iter()
+            .map(|(addr, answer)| (addr, answer.map_err(|cause| cause.to_string())))
+            .collect();
         let entry = address.map(|address| NodeEntry {
             disk: me.disk,
             address,
-            zone,
+            zone: config.zone.clone(),
             ..NodeEntry::default()
         });
+
+        // Each arm either ends the loop, or says what the node is waiting for.
         let missing = match (decide(&with_caller(me, last_call), &answers), entry) {
             (Decision::TwoClusters(first, second), _) => {
                 return Err(NodeError::TwoClusters(first, second));
@@ -229,6 +268,7 @@ async fn get_id(
             (Decision::Found(1), _) if !config.is_single_node && !is_loopback(bound) => {
                 return Err(alone_error(bound));
             }
+            // The nodes of an existing cluster get the time to call. The next round decides again.
             (Decision::Found(_), _) if may_be_called && started.elapsed() < FOUNDING_DELAY => {
                 sleep(FOUNDING_DELAY.saturating_sub(started.elapsed())).await;
                 continue;
@@ -245,33 +285,40 @@ async fn get_id(
                 check_settings(config, registry)?;
                 dir.save_disk_id(me.disk)?;
                 match register(config, &addrs, registry.cluster, entry).await? {
-                    Ok(file) => return Ok(file),
-                    Err(causes) => causes,
+                    Registration::Done(file) => return Ok(*file),
+                    Registration::Retry { causes } => causes,
                 }
             }
         };
+
         if Instant::now() >= report_at {
             tracing::warn!("this node is new and waits for {missing}");
-            report_at += REPORT_INTERVAL.1;
+            report_at += REPORT_INTERVAL;
         }
-        sleep((started.elapsed() / 10).clamp(RETRY_INTERVAL.0, RETRY_INTERVAL.1)).await;
+        sleep((started.elapsed() / 10).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL)).await;
     }
 }
 
-/// Asks each of `addrs` in turn. The inner error has the causes, after which a retry may help.
+/// The result of an attempt to register that no node has refused for good.
+enum Registration {
+    Done(Box<NodeFile>),
+    Retry { causes: String },
+}
+
+/// Asks each of `addrs` in turn to enter this node into the registry.
 async fn register(
     config: &Config,
     addrs: &[String],
     cluster: ClusterId,
     entry: NodeEntry,
-) -> Result<Result<NodeFile, String>, NodeError> {
+) -> Result<Registration, NodeError> {
     let mut causes = Vec::new();
     for addr in addrs {
         let request = Request::Register(entry.clone());
         match ask(&config.network, addr, Some(cluster), request, SLOW_CONNECT_TIMEOUT).await {
             Ok(Reply::Registered(registry)) => {
                 if let Some(id) = registry.node_with(entry.disk) {
-                    return Ok(Ok(new_file(id, entry, registry)));
+                    return Ok(Registration::Done(Box::new(new_file(id, entry, registry))));
                 }
             }
             Ok(Reply::NotAdmitted(reason)) | Err(Failure::Denied(reason)) => {
@@ -281,13 +328,9 @@ async fn register(
             Err(cause) => causes.push(format!("{addr} ({cause})")),
         }
     }
-    Ok(Err(causes.join(", ")))
+    Ok(Registration::Retry { causes: causes.join(", ") })
 }
 
-fn new_file(
-    id: NodeId,
-    NodeEntry { disk, address, .. }: NodeEntry,
-    registry: Registry,
-) -> NodeFile {
-    NodeFile { id, disk, address, replicas: <_>::default(), registry }
+fn new_file(id: NodeId, entry: NodeEntry, registry: Registry) -> NodeFile {
+    NodeFile { id, disk: entry.disk, address: entry.address, replicas: BTreeSet::new(), registry }
 }

@@ -35,6 +35,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// found a new cluster if no search reaches them.
 pub(super) const MAX_TIME_TO_SEARCH: Duration = MAX_SILENCE.saturating_add(SEARCH_INTERVAL);
 
+/// The state and the connections that all tasks of a node use.
 pub(super) struct Host {
     pub(super) config: Config,
     pub(super) id: NodeId,
@@ -62,11 +63,18 @@ pub(super) struct State {
     pub(super) overview: Option<Overview>,
     /// The free bytes of the disk, while the node has no replica that reports them.
     pub(super) free_bytes: Option<u64>,
-    /// For each node that a search has found: its address in the registry, and the one that it gave.
-    /// An entry ends when the registry's address changes.
-    moved: BTreeMap<NodeId, (String, String)>,
+    /// The nodes that a search has found. An entry ends when the registry's address changes.
+    moved: BTreeMap<NodeId, FoundAddress>,
     /// Addresses that others have named, to be tried in the next search. At most [`MAX_NODES`].
     candidates: BTreeSet<String>,
+}
+
+/// Where a search has found a node.
+struct FoundAddress {
+    /// The node's address in the registry at that time.
+    registered: String,
+    /// The address that the node gave. It may be the same.
+    current: String,
 }
 
 impl Host {
@@ -92,9 +100,14 @@ impl Host {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the room that this node has for data.
     pub(super) fn room(&self) -> Room {
         Room {
-            memory_bytes: self.config.memory.as_ref().map_or(u64::MAX, |it| it.data_limit_bytes()),
+            memory_bytes: self
+                .config
+                .memory
+                .as_ref()
+                .map_or(u64::MAX, MemoryLimit::data_limit_bytes),
             quota_bytes: self.config.quota_bytes,
             disk_bytes: self.state().free_bytes.unwrap_or(u64::MAX),
         }
@@ -104,25 +117,31 @@ impl Host {
     pub(super) fn adopt(&self, other: &Registry) {
         let is_adopted = self.registry.send_if_modified(|own| {
             let is_newer = other.cluster == own.cluster && other.version > own.version;
-            is_newer.then(|| own.clone_from(other)).is_some()
+            if is_newer {
+                own.clone_from(other);
+            }
+            is_newer
         });
+
         if is_adopted {
-            let address = |node: &NodeId| other.nodes.get(node).map(|entry| &entry.address);
-            self.state().moved.retain(|node, (old, _)| address(node) == Some(old));
+            self.state().moved.retain(|node, found| {
+                other.nodes.get(node).is_some_and(|entry| entry.address == found.registered)
+            });
         }
     }
 
     /// Returns the addresses that are newer than the registry's, and this node's own.
     fn addresses(&self) -> BTreeMap<NodeId, String> {
         let state = self.state();
-        let moved = state.moved.iter().map(|(node, (_, new))| (*node, new.clone()));
+        let moved = state.moved.iter().map(|(node, found)| (*node, found.current.clone()));
         moved.chain([(self.id, self.address.clone())]).collect()
     }
 
     /// Returns the registry's addresses of the nodes that a search has found elsewhere.
     fn vacated_addresses(&self) -> Vec<String> {
         let state = self.state();
-        state.moved.values().filter(|(old, new)| old != new).map(|(old, _)| old.clone()).collect()
+        let moved = state.moved.values().filter(|found| found.current != found.registered);
+        moved.map(|found| found.registered.clone()).collect()
     }
 
     /// Returns the registry with the addresses at which the nodes were last found. Use it only to
@@ -132,6 +151,7 @@ impl Host {
         registry.with_addresses(&self.addresses())
     }
 
+    /// Returns what this node says about itself.
     pub(super) fn describe(&self) -> Description {
         let addresses = self.addresses();
         Description {
@@ -156,23 +176,33 @@ impl Host {
             // The registry will not tell of another node that returns before it has registered a move.
             let vacated = self.vacated_addresses();
             if !is_polled || has_moved || !vacated.is_empty() {
-                let book = self.address_book();
-                let sets = [Some(FIRST_SET), book.set_of(self.id)].into_iter().flatten();
-                let nodes = sets
-                    .flat_map(|gid| book.nodes_of(gid))
-                    .filter_map(|node| book.nodes.get(&node));
-                let mut addrs = std::mem::take(&mut self.state().candidates);
-                addrs.extend(nodes.map(|entry| entry.address.clone()));
+                let mut addrs = self.take_search_addresses();
                 addrs.extend(vacated);
-                addrs.extend(self.config.join.iter().map(Addr::to_string));
                 let answers = describe_all(&self.config.network, &addrs, Some(&self.address)).await;
                 if let Err(error) = self.learn(&answers) {
                     return error;
                 }
             }
+
             self.correct_entry().await;
             sleep(SEARCH_INTERVAL).await;
         }
+    }
+
+    /// Returns the addresses that others have named since the last search, those of the first set and
+    /// of this node's set, and those of `--join`.
+    fn take_search_addresses(&self) -> BTreeSet<String> {
+        let book = self.address_book();
+        let mut nodes: Vec<_> = book.nodes_of(FIRST_SET).collect();
+        if let Some(gid) = book.set_of(self.id) {
+            nodes.extend(book.nodes_of(gid));
+        }
+
+        let mut addrs = std::mem::take(&mut self.state().candidates);
+        let entries = nodes.iter().filter_map(|node| book.nodes.get(node));
+        addrs.extend(entries.map(|entry| entry.address.clone()));
+        addrs.extend(self.config.join.iter().map(Addr::to_string));
+        addrs
     }
 
     /// Lets the next search try `addrs`.
@@ -182,6 +212,8 @@ impl Host {
         candidates.extend(addrs.take(MAX_NODES - candidates.len()));
     }
 
+    /// Takes the registries and the addresses from the answers to a search. Fails if `--join` has led
+    /// to another cluster, and this node has had no contact with its own.
     fn learn(&self, answers: &Answers<Failure>) -> Result<(), NodeError> {
         let cluster = self.registry.borrow().cluster;
         let mut has_found_own = false;
@@ -191,23 +223,35 @@ impl Host {
                 continue;
             };
             if registry.cluster != cluster {
-                foreign =
-                    foreign.or(self.config.join.contains(&addr.as_str().into()).then_some(addr));
+                if self.config.join.contains(&addr.as_str().into()) {
+                    foreign.get_or_insert(addr);
+                }
             } else if *node != self.id {
                 has_found_own = true;
                 self.adopt(registry);
                 self.note_addresses(addresses.values().cloned());
-                let registered =
-                    self.registry.borrow().nodes.get(node).map(|it| it.address.clone());
-                let both = registered.zip(addresses.get(node).cloned());
-                self.state().moved.extend(both.map(|both| (*node, both)));
+                if let Some(current) = addresses.get(node) {
+                    self.note_found(*node, current);
+                }
             }
         }
+
         // A node that serves must not stop because a stranger has taken a former address.
         let is_lost = !has_found_own && self.state().polled_at.is_none();
-        foreign
-            .filter(|_| is_lost)
-            .map_or(Ok(()), |addr| Err(NodeError::OtherCluster(addr.clone())))
+        if is_lost && let Some(addr) = foreign {
+            return Err(NodeError::OtherCluster(addr.clone()));
+        }
+        Ok(())
+    }
+
+    /// Notes the address that `node` has given, if the registry lists the node.
+    fn note_found(&self, node: NodeId, current: &str) {
+        let registered = self.registry.borrow().nodes.get(&node).map(|entry| entry.address.clone());
+        if let Some(registered) = registered {
+            self.state()
+                .moved
+                .insert(node, FoundAddress { registered, current: current.to_owned() });
+        }
     }
 
     /// Returns the next change that this node's entry in `registry` needs.
@@ -215,17 +259,26 @@ impl Host {
         let entry = registry.nodes.get(&self.id)?;
         let build = Build::default();
         if entry.address != self.address || entry.zone != self.config.zone {
-            return Some(Change::Move(self.id, self.address.clone(), self.config.zone.clone()));
+            Some(Change::Move(self.id, self.address.clone(), self.config.zone.clone()))
+        } else if entry.build != build {
+            Some(Change::Report(self.id, build))
+        } else {
+            None
         }
-        (entry.build != build).then_some(Change::Report(self.id, build))
     }
 
-    async fn correct_entry(&self) -> Option<()> {
-        self.correction(&self.registry.borrow())?;
+    /// Submits the next correction of this node's entry. After a failure, the next round tries again.
+    async fn correct_entry(&self) {
+        if self.correction(&self.registry.borrow()).is_none() {
+            return;
+        }
+
+        // The command must name the latest version, which this node's copy may lack.
         let book = self.address_book();
-        let registry = self.connections.read(&book, None).await?;
+        let Some(registry) = self.connections.read(&book, None).await else { return };
         self.adopt(&registry);
-        let change = self.correction(&registry)?;
-        self.connections.submit(&book, None, &Command(registry.version, change)).await?.ok()
+        if let Some(change) = self.correction(&registry) {
+            self.connections.submit(&book, None, &Command(registry.version, change)).await;
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::{convert::Infallible, time::Duration};
 
 use futures_util::future::join_all;
 use paxosrsm::consensus::Role;
+use protocol::NodeId;
 use tokio::time::sleep;
 
 use super::host::Host;
@@ -20,8 +21,19 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(400);
 /// The time between two rounds during a change, which takes several steps.
 const BUSY_INTERVAL: Duration = Duration::from_millis(25);
 
+/// How a round has ended.
+#[derive(PartialEq)]
+enum Round {
+    /// The registry could not be read, or has changed during the round.
+    CutShort,
+    /// A change is in progress.
+    Busy,
+    Idle,
+}
+
+/// Runs rounds whenever this node leads the registry.
 pub(super) async fn run(host: &Host) -> Infallible {
-    let mut term = None;
+    let mut leading_term = None;
     let mut contacts = Contacts::default();
     loop {
         let book = host.address_book();
@@ -30,80 +42,107 @@ pub(super) async fn run(host: &Host) -> Infallible {
         } else {
             None
         };
-        let leading =
-            status.map(|it| it.consensus).filter(|it| it.role == Role::Leader).map(|it| it.term);
-        if std::mem::replace(&mut term, leading) != leading {
-            (host.state().overview, contacts) = (None, Contacts::new(host.config.down_after));
+
+        // What this node has seen in an earlier term is outdated.
+        let term = match status {
+            Some(status) if status.consensus.role == Role::Leader => Some(status.consensus.term),
+            _ => None,
+        };
+        if term != leading_term {
+            leading_term = term;
+            host.state().overview = None;
+            contacts = Contacts::new(host.config.down_after);
         }
-        let is_busy = match term {
-            Some(_) => round(host, &mut contacts).await.unwrap_or(true),
+
+        let is_busy = if leading_term.is_some() {
+            round(host, &mut contacts).await != Round::Idle
+        } else {
             // The founder is about to lead.
-            None => book.version == 1,
+            book.version == 1
         };
         sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
     }
 }
 
-/// Returns whether a change is in progress, or `None` if the round was cut short.
-async fn round(host: &Host, contacts: &mut Contacts) -> Option<bool> {
+/// Observes the cluster once, and sends the planner's steps.
+async fn round(host: &Host, contacts: &mut Contacts) -> Round {
     let connections = &host.connections;
     let me = Some(host.id);
     let book = host.address_book();
-    let registry = connections.read(&book, me).await?;
+    let Some(registry) = connections.read(&book, me).await else { return Round::CutShort };
+
+    // The first state of a new cluster is only in its founder's file, and has yet to be logged.
     if registry.version == 0 {
         let found = Change::Found(Box::new(host.registry.borrow().clone()));
-        return connections.submit(&book, me, &Command(0, found)).await.map(|_| true);
+        connections.submit(&book, me, &Command(0, found)).await;
+        return Round::Busy;
     }
+
     host.adopt(&registry);
     let book = host.address_book();
     let seen = connections.observe(&registry, &book, contacts).await;
-    // Otherwise the planner could take a group that has drained for one that has yet to join.
-    if connections.read(&book, me).await?.version != registry.version {
-        return None;
+
+    // The registry must not have changed meanwhile. Otherwise the planner could take a group that
+    // has drained for one that has yet to join.
+    let current = connections.read(&book, me).await;
+    if current.is_none_or(|current| current.version != registry.version) {
+        return Round::CutShort;
     }
+
     let view = Overview { down_after: host.config.down_after, ..seen };
     let steps = plan(&view);
     let is_busy = findings(&view).iter().any(|finding| finding.severity == Severity::InProgress);
     let previous = host.state().overview.replace(view.clone());
     log_outages(previous.as_ref(), &view);
-    let results = join_all(steps.iter().map(|step| execute(host, &book, step))).await;
-    Some(is_busy || results.contains(&Some(())))
+
+    let successes = join_all(steps.iter().map(|step| execute(host, &book, step))).await;
+    if is_busy || successes.contains(&true) { Round::Busy } else { Round::Idle }
 }
 
 /// Logs each node that has gone down or is back. The leader does so once for all replicas.
 fn log_outages(previous: Option<&Overview>, view: &Overview) {
     for (&node, entry) in &view.registry.nodes {
-        let is_down = |view: &Overview| matches!(view.contact(node), Contact::Down(time) if time >= MAX_SILENCE);
-        match (previous.is_some_and(is_down), is_down(view)) {
-            (false, true) => tracing::warn!("node {} at {} is down", node.0, entry.address),
-            (true, false) => tracing::info!("node {} is back", node.0),
-            _ => {}
+        let was_down = previous.is_some_and(|previous| has_outage(previous, node));
+        let is_down = has_outage(view, node);
+        if is_down && !was_down {
+            tracing::warn!("node {} at {} is down", node.0, entry.address);
+        } else if was_down && !is_down {
+            tracing::info!("node {} is back", node.0);
         }
     }
 }
 
-async fn execute(host: &Host, book: &Registry, step: &Step) -> Option<()> {
+fn has_outage(view: &Overview, node: NodeId) -> bool {
+    matches!(view.contact(node), Contact::Down(time) if time >= MAX_SILENCE)
+}
+
+/// Sends one step. If it is known to have taken effect, logs it and returns `true`.
+async fn execute(host: &Host, book: &Registry, step: &Step) -> bool {
     let connections = &host.connections;
-    match step.clone() {
-        Step::Registry(command) => connections.submit(book, Some(host.id), &command).await?.ok()?,
+    let has_succeeded = match step.clone() {
+        Step::Registry(command) => {
+            let result = connections.submit(book, Some(host.id), &command).await;
+            matches!(result, Some(Ok(())))
+        }
         Step::Members { group, leader, expected, change } => {
-            connections
-                .group(book, group)
-                .change_membership(leader, expected, change)
-                .await
-                .ok()?
-                .ok()?;
+            let result =
+                connections.group(book, group).change_membership(leader, expected, change).await;
+            matches!(result, Ok(Ok(_)))
         }
         Step::Shardmaster(latest, change) => {
             let command = shardmaster::Command::ChangeIf(latest, change);
-            let response = connections.shardmaster(book).submit(command).await.ok()?;
-            matches!(response, shardmaster::Response::Changed(_)).then_some(())?;
+            let result = connections.shardmaster(book).submit(command).await;
+            matches!(result, Ok(shardmaster::Response::Changed(_)))
         }
+    };
+    if !has_succeeded {
+        return false;
     }
+
     match step {
         // The other groups of the first set take the same steps as group 1.
         Step::Members { group, .. } if !group.gid().is_some() => tracing::debug!("{step}"),
         _ => tracing::info!("{step}"),
     }
-    Some(())
+    true
 }

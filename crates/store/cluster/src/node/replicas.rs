@@ -34,6 +34,7 @@ use crate::{
 /// The time between two checks whether a replica has lost its peers to new addresses.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The replicas of a node, and the directory that holds them.
 pub(super) struct Replicas {
     host: Arc<Host>,
     dir: DataDir,
@@ -60,22 +61,22 @@ impl Replicas {
         let mut changes = self.host.registry.subscribe();
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let registry = changes.borrow_and_update().clone();
             self.adopt(registry).await?;
             if self.file.registry.retired.contains(&self.file.id) {
-                if self.file.registry.displaced.contains(&self.file.id) {
-                    return Err(NodeError::Displaced(self.file.id));
-                }
-                let was_in_contact = self.host.state().polled_at.is_some();
-                return if was_in_contact { Ok(()) } else { Err(NodeError::Retired(self.file.id)) };
+                return self.result_of_retirement();
             }
+
             self.start_missing().await?;
+            // A node without replicas measures its disk itself, so that the planner knows its room.
             self.host.state().free_bytes = if self.file.replicas.is_empty() {
                 self.dir.spawn_blocking(|dir| dir.free_bytes()).await
             } else {
                 None
             };
+
             tokio::select! {
                 () = shutdown.cancelled() => return Ok(()),
                 _ = changes.changed() => {}
@@ -89,19 +90,25 @@ impl Replicas {
         }
     }
 
+    /// Returns how a retired node ends. Only a removal that the node has witnessed is no error.
+    fn result_of_retirement(&self) -> Result<(), NodeError> {
+        let id = self.file.id;
+        if self.file.registry.displaced.contains(&id) {
+            return Err(NodeError::Displaced(id));
+        }
+        if self.host.state().polled_at.is_none() {
+            return Err(NodeError::Retired(id));
+        }
+        Ok(())
+    }
+
     /// Saves a newer registry, and deletes and creates replicas as it says.
     async fn adopt(&mut self, registry: Registry) -> Result<(), NodeError> {
-        let own = registry.set_of(self.file.id).filter(|_| registry.is_staying(self.file.id));
-        let mut missing: Vec<_> = own.into_iter().flat_map(GroupId::of_set).collect();
-        missing.retain(|group| !self.file.replicas.contains(group));
-        if let Some(&group) = missing.first()
-            && !self.may_create(&registry, group).await?
-        {
-            missing.clear();
-        }
+        let missing = self.groups_to_create(&registry).await?;
         if registry.version == self.file.registry.version && missing.is_empty() {
             return Ok(());
         }
+
         let id = self.file.id;
         if !registry.nodes.contains_key(&id) && !registry.retired.contains(&id) {
             tracing::error!(
@@ -109,22 +116,44 @@ impl Replicas {
                  copy the keys into a new cluster"
             );
         }
+
         for group in self.file.replicas.clone() {
             // A retired node keeps its files: they may be all that is left of a lost group.
-            if registry.dropped.contains(&group.set()) && !registry.retired.contains(&self.file.id)
-            {
+            if registry.dropped.contains(&group.set()) && !registry.retired.contains(&id) {
                 self.stop(group).await?;
                 self.file.replicas.remove(&group);
                 tracing::info!("deletes its replica of {group}, which holds no shards");
             }
         }
+
+        // Saving the file also deletes the subdirectories that it no longer lists.
         let mut file = NodeFile { registry, ..self.file.clone() };
-        let save = move |dir: DataDir| {
+        let save = move |dir: DataDir| -> Result<NodeFile, NodeError> {
             dir.save(&file)?;
-            missing.into_iter().try_for_each(|group| dir.create(&mut file, group)).map(|()| file)
+            for group in missing {
+                dir.create(&mut file, group)?;
+            }
+            Ok(file)
         };
         self.file = self.dir.spawn_blocking(save).await?;
         Ok(())
+    }
+
+    /// Returns the groups of this node's set of which it has no replica, if it may create them now.
+    async fn groups_to_create(&self, registry: &Registry) -> Result<Vec<GroupId>, NodeError> {
+        let Some(gid) = registry.set_of(self.file.id) else { return Ok(Vec::new()) };
+        if !registry.is_staying(self.file.id) {
+            return Ok(Vec::new());
+        }
+
+        let missing: Vec<_> =
+            GroupId::of_set(gid).filter(|group| !self.file.replicas.contains(group)).collect();
+        if let Some(&group) = missing.first()
+            && !self.may_create(registry, group).await?
+        {
+            return Ok(Vec::new());
+        }
+        Ok(missing)
     }
 
     /// Returns whether to create the missing replica of `group` now. Fails if this node would found the
@@ -135,11 +164,14 @@ impl Replicas {
         if set.founder != me {
             return Ok(true);
         }
+
         let book = self.host.address_book();
         let others = set.nodes.iter().filter(|node| **node != me);
         let statuses = others.map(|node| self.host.connections.status(&book, group, *node));
         let mut statuses = join_all(statuses).await.into_iter().flatten();
-        match decide_group(set.phase, statuses.any(|it| it.consensus.membership.is_some())) {
+        let has_members = statuses.any(|status| status.consensus.membership.is_some());
+
+        match decide_group(set.phase, has_members) {
             GroupDecision::Found => Ok(true),
             GroupDecision::Wait => Ok(false),
             GroupDecision::OlderCopy => Err(NodeError::Damaged(format!(
@@ -149,6 +181,7 @@ impl Replicas {
         }
     }
 
+    /// Starts each replica of the file that neither runs nor was removed.
     async fn start_missing(&mut self) -> Result<(), NodeError> {
         let mut storages = Vec::new();
         // All logs are read first, so that no replica takes part while the node is busy with the next.
@@ -159,10 +192,15 @@ impl Replicas {
                 storages.push((group, storage.await?));
             }
         }
+
         for (group, storage) in storages {
             match open(&self.host, group, storage).await {
-                Ok(replica) => _ = self.running.insert(group, replica),
-                Err(OpenError::Removed) => _ = self.removed.insert(group),
+                Ok(replica) => {
+                    self.running.insert(group, replica);
+                }
+                Err(OpenError::Removed) => {
+                    self.removed.insert(group);
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -173,24 +211,9 @@ impl Replicas {
     async fn stop_stranded(&mut self) -> Result<(), NodeError> {
         for group in self.running.keys().copied().collect::<Vec<_>>() {
             let book = self.host.address_book();
-            let Replica { server, book: old } = &self.running[&group];
-            let is_new = |node: NodeId, known: Option<&String>| {
-                let [now, before] =
-                    [&book, old].map(|it| it.nodes.get(&node).map(|it| &it.address));
-                now.is_some() && now != before && now != known
-            };
-            let has_lost_shardmaster = server.handle.as_ref().is_some_and(|members| {
-                let members = members.borrow();
-                let mut first_set = book.nodes_of(FIRST_SET);
-                let is_unknown = |node| is_new(node, members.addrs.get(&node));
-                // A replica that has never heard from the shardmaster may know only dead nodes of it.
-                if members.number == 0 && group.set() != FIRST_SET {
-                    first_set.any(is_unknown)
-                } else {
-                    first_set.all(is_unknown)
-                }
-            });
-            if has_lost_shardmaster || has_lost_peers(&self.host, &book, group).await {
+            if has_lost_shardmaster(&self.running[&group], &book, group)
+                || has_lost_peers(&self.host, &book, group).await
+            {
                 tracing::info!("restarts its replica of {group}, because other nodes have moved");
                 self.stop(group).await?;
             }
@@ -207,10 +230,32 @@ impl Replicas {
     pub(super) async fn shutdown(self) -> Result<(), NodeError> {
         let (groups, replicas): (Vec<_>, Vec<_>) = self.running.into_iter().unzip();
         let results = join_all(replicas.into_iter().map(|replica| replica.server.shutdown())).await;
-        groups
-            .into_iter()
-            .zip(results)
-            .try_for_each(|(group, it)| it.map_err(|error| failure(group, error)))
+        for (group, result) in groups.into_iter().zip(results) {
+            result.map_err(|error| failure(group, error))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a replica of shards can no longer find the shardmaster. That is so if `book` has
+/// addresses for the first set that the replica does not know.
+fn has_lost_shardmaster(replica: &Replica, book: &Registry, group: GroupId) -> bool {
+    let Some(members) = &replica.server.handle else { return false };
+    let members = members.borrow();
+
+    // The replica knows the address with which it was started, and the one that it has heard since.
+    let is_unknown = |node: NodeId| {
+        let Some(entry) = book.nodes.get(&node) else { return false };
+        let at_start = replica.book.nodes.get(&node).map(|entry| &entry.address);
+        at_start != Some(&entry.address) && members.addrs.get(&node) != Some(&entry.address)
+    };
+
+    // A replica that has never heard from the shardmaster may know only dead nodes of it.
+    let mut first_set = book.nodes_of(FIRST_SET);
+    if members.number == 0 && group.set() != FIRST_SET {
+        first_set.any(is_unknown)
+    } else {
+        first_set.all(is_unknown)
     }
 }
 
@@ -223,11 +268,14 @@ async fn has_lost_peers(host: &Host, book: &Registry, group: GroupId) -> bool {
     if moved.is_empty() {
         return false;
     }
+
     let Some(status) = host.connections.status(book, group, host.id).await else { return false };
+    let Some(membership) = status.consensus.membership else { return false };
     // A `Move` that came between the two calls may have corrected the address.
-    let Some(membership) = status.consensus.membership.filter(|it| it.number == used.number) else {
+    if membership.number != used.number {
         return false;
-    };
+    }
+
     // A `Move` needs a leader, and none is planned for an address that the membership has already.
     status.consensus.leader.is_none()
         || membership.members().any(|(node, member)| {
@@ -249,26 +297,33 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
     let me = host.id;
     let book = host.address_book();
     let options = &host.config;
+
+    // The founder of a set founds each group alone. The other nodes wait to be added.
     let is_founder = book.sets.get(&group.set()).is_some_and(|set| set.founder == me);
     let founders: &[_] = if is_founder { &[me] } else { &[] };
     let mut engine = MultiPaxos::new(me, founders)
         .leader_lease(options.leader_lease)
         .are_addresses_current(true);
+
     let (name, peer_service) = services(group);
     let mut addrs = addrs_of(&book, group.set());
     addrs.insert(me, Addr::from(host.address.as_str()));
     let mut builder = Server::builder(me, NodeAddrs(addrs)).budget(host.budget.clone());
+
     if let GroupId::Shards(_) = group {
         storage.quota_bytes = options.quota_bytes;
         let until = host.restoring_until.subscribe();
-        builder =
-            builder.overfill_while(move || until.borrow().is_some_and(|it| Instant::now() < it));
+        let is_restoring = move || until.borrow().is_some_and(|end| Instant::now() < end);
+        builder = builder.overfill_while(is_restoring);
     }
     // Clients cannot fill the other groups.
-    if let (GroupId::Shards(_) | GroupId::Locks, Some(memory)) = (group, &options.memory) {
+    if matches!(group, GroupId::Shards(_) | GroupId::Locks)
+        && let Some(memory) = &options.memory
+    {
         engine = engine.tuning(paxos::Tuning::for_memory((memory.bytes)()));
         builder = builder.memory(memory.clone());
     }
+
     let builder = builder
         .consensus(move |_, _| engine.clone())
         .storage(storage)
@@ -276,6 +331,7 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
         .network(host.router.clone())
         .listen(name)
         .peer_service(peer_service);
+
     let server = match group {
         GroupId::Shards(_) => {
             let master = addrs_of(&book, FIRST_SET);
@@ -286,14 +342,15 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
         }
         GroupId::Registry => builder.start(Registry::default()).await?.into_node().with_handle(()),
         GroupId::Shardmaster => {
-            let initial = ShardMaster::new(<_>::default(), DEFAULT_SHARDS);
+            let initial = ShardMaster::new(Default::default(), DEFAULT_SHARDS);
             shardmaster::server::open(builder, initial).await?
         }
-        GroupId::Locks => lockmgr::server::open(builder, <_>::default()).await?.with_handle(()),
+        GroupId::Locks => lockmgr::server::open(builder, Default::default()).await?.with_handle(()),
     };
     Ok(Replica { server: server.with_handle(None), book })
 }
 
+/// Names the cause for which the replica of `group` has stopped.
 fn failure(group: GroupId, error: io::Error) -> NodeError {
     if let Some(cause) = error.get_ref().and_then(|error| error.downcast_ref()) {
         return NodeError::Undecodable(group.to_string(), *cause);

@@ -37,8 +37,11 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
         }
         Request::Register(entry) => register(host, entry).await?,
         Request::Poll(news) => {
+            // A client polls too, but only a node's poll shows that the cluster has found this node.
             if caller.is_some() {
-                news.inspect(|registry| host.adopt(registry));
+                if let Some(registry) = &news {
+                    host.adopt(registry);
+                }
                 host.state().polled_at = Some(tokio::time::Instant::now());
             }
             let room = host.room();
@@ -71,14 +74,15 @@ async fn change_removal(
 ) -> Result<Reply, String> {
     let book = host.address_book();
     let Ok(Some(change)) = planned else {
-        // The view may lack the effect of the operator's previous request.
+        // Nothing is submitted, so the registry cannot refuse an outdated view. But the view may lack
+        // the effect of the operator's previous request.
         let registry = host.connections.read(&book, Some(host.id)).await.ok_or(NO_MAJORITY)?;
-        return if registry.version == view.registry.version {
-            Ok(Reply::Removal(planned.map(drop)))
-        } else {
-            Err(Refusal::Outdated.to_string())
-        };
+        if registry.version != view.registry.version {
+            return Err(Refusal::Outdated.to_string());
+        }
+        return Ok(Reply::Removal(planned.map(|_| ())));
     };
+
     let command = Command(view.registry.version, change);
     let result = host.connections.submit(&book, Some(host.id), &command).await;
     result.ok_or(NO_MAJORITY)?.map_err(|refusal| refusal.to_string())?;
@@ -95,23 +99,27 @@ async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
         let reason = "it runs with --single-node; restart it with --join in place of that flag";
         return Ok(Reply::NotAdmitted(reason.to_owned()));
     }
+
     let book = host.address_book();
     let version = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?.version;
     let found = describe(&host.config.network, &entry.address, None, CONNECT_TIMEOUT).await;
-    let cause = found.map_or_else(
-        |cause| Some(cause.to_string()),
-        |it| (it.disk != entry.disk).then(|| "another node is there".into()),
-    );
+    let cause = match found {
+        Ok(node) if node.disk == entry.disk => None,
+        Ok(_) => Some("another node is there".to_owned()),
+        Err(cause) => Some(cause.to_string()),
+    };
     if let Some(cause) = cause {
         return Err(format!(
             "it cannot reach this node at {} ({cause}): check --listen and --advertise",
             entry.address
         ));
     }
+
     let command = Command(version, Change::Register(entry));
     match host.connections.submit(&book, None, &command).await.ok_or(NO_MAJORITY)? {
         Ok(()) => {
-            Ok(Reply::Registered(host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?))
+            let registry = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?;
+            Ok(Reply::Registered(registry))
         }
         Err(refusal @ Refusal::Outdated) => Err(refusal.to_string()),
         Err(refusal) => Ok(Reply::NotAdmitted(refusal.to_string())),

@@ -13,9 +13,11 @@ use shardmaster::{ShardAssignment, ShardMaster};
 /// until its last move before `later`.
 pub(super) fn interpolate(earlier: &ShardMap, later: &ShardMap, num: ConfigNum) -> ShardMap {
     let mut map = ShardMap { num, ..later.clone() };
-    for (shard, _) in later.shards().filter(|(_, assignment)| assignment.since > num) {
-        map.assignments[usize::from(shard.0)] = earlier.assignment(shard).unwrap_or_default();
-        map.earlier_owners.remove(&shard);
+    for (shard, assignment) in later.shards() {
+        if assignment.since > num {
+            map.assignments[usize::from(shard.0)] = earlier.assignment(shard).unwrap_or_default();
+            map.earlier_owners.remove(&shard);
+        }
     }
     map
 }
@@ -37,11 +39,21 @@ pub(super) fn restore(master: &mut ShardMaster, map: ShardMap) {
 pub(super) fn add_implied_moves(gid: Gid, maps: &mut [ShardMap]) {
     for index in 1..maps.len() {
         let [.., map, next] = &mut maps[..=index] else { continue };
-        for (shard, assignment) in next.shards().filter(|(_, it)| it.since == next.num) {
-            let owner = map.owner(shard);
+        for (shard, assignment) in next.shards() {
             let previous = assignment.previous_owner;
-            let holder = if next.sources(shard).any(|it| it == gid) { gid } else { previous };
-            if previous.is_some() && previous != owner && (holder == gid) != (owner == gid) {
+            let moves_in_next = assignment.since == next.num && previous.is_some();
+            // If the shard comes from another group than its owner in `map`, a move is unknown.
+            let owner = map.owner(shard);
+            if !moves_in_next || previous == owner {
+                continue;
+            }
+
+            // The unknown move matters only if it has brought the shard to `gid` or taken it away.
+            let is_source = next.sources(shard).any(|source| source == gid);
+            let holder = if is_source { gid } else { previous };
+            let has_arrived = holder == gid && owner != gid;
+            let has_left = holder != gid && owner == gid;
+            if has_arrived || has_left {
                 map.assignments[usize::from(shard.0)] =
                     ShardAssignment { gid: holder, since: map.num, previous_owner: owner };
             }

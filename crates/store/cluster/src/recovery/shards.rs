@@ -29,16 +29,23 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 pub(super) async fn prepare_master(master: &mut ShardMaster, store: &Connections) -> String {
     loop {
         let latest = master.latest().clone();
-        let gids = latest.groups.keys().chain(latest.removed.keys());
         let mut newer = BTreeMap::new();
         let mut silent = Vec::new();
-        for &gid in gids.filter(|gid| **gid != FIRST_SET && !latest.is_lost(**gid)) {
+        for &gid in latest.groups.keys().chain(latest.removed.keys()) {
+            if gid == FIRST_SET || latest.is_lost(gid) {
+                continue;
+            }
             let maps = adopted_maps(store.group(gid, &latest)).await;
             if maps.is_empty() && latest.groups.contains_key(&gid) {
                 silent.push(gid.0.to_string());
             }
-            newer.extend(maps.into_iter().filter(|it| it.num > latest.num).map(|it| (it.num, it)));
+            for map in maps {
+                if map.num > latest.num {
+                    newer.insert(map.num, map);
+                }
+            }
         }
+
         if !newer.is_empty() {
             // These may list further groups and other addresses, so ask again.
             for map in newer.into_values() {
@@ -46,6 +53,7 @@ pub(super) async fn prepare_master(master: &mut ShardMaster, store: &Connections
             }
             continue;
         }
+
         let mut remark = format!("the shardmaster goes on from {}", latest.num);
         if !silent.is_empty() {
             let silent = silent.join(", ");
@@ -57,11 +65,12 @@ pub(super) async fn prepare_master(master: &mut ShardMaster, store: &Connections
 
 /// Returns the configuration of each replica of a group that answers.
 pub(super) async fn adopted_maps(group: paxosrsm::client::Connections<Group>) -> Vec<ShardMap> {
-    let ask = async |node| match QueryResult::decode(
-        &group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?,
-    )? {
-        QueryResult::Map(map) => Some(*map),
-        _ => None,
+    let ask = async |node| {
+        let result = group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?;
+        match QueryResult::decode(&result)? {
+            QueryResult::Map(map) => Some(*map),
+            _ => None,
+        }
     };
     join_all(group.servers().iter().copied().map(ask)).await.into_iter().flatten().collect()
 }
@@ -69,16 +78,20 @@ pub(super) async fn adopted_maps(group: paxosrsm::client::Connections<Group>) ->
 /// The shardmaster from which a group learns what it has missed.
 pub(super) enum Master<'a> {
     Running(&'a mut shardmaster::Client),
-    /// The state of one that is recovered together with the group, and connections with the identity
-    /// of their node. It may have lost the group's reports of what it has installed.
-    Recovered(&'a ShardMaster, &'a paxosrsm::client::Connections<Group>),
+    /// One that is recovered together with the group. It may have lost the group's reports of what it
+    /// has installed.
+    Recovered {
+        state: &'a ShardMaster,
+        /// Connections with the identity of the node that is recovered.
+        as_node: &'a paxosrsm::client::Connections<Group>,
+    },
 }
 
 impl Master<'_> {
     async fn overview(&mut self) -> Result<Overview, RecoveryError> {
         match self {
             Self::Running(client) => client.overview().await.map_err(no_master),
-            Self::Recovered(state, _) => match state.query(shardmaster::Query::Overview) {
+            Self::Recovered { state, .. } => match state.query(shardmaster::Query::Overview) {
                 shardmaster::QueryResult::Overview(overview) => Ok(overview),
                 _ => unreachable!("the query has one kind of result"),
             },
@@ -88,13 +101,14 @@ impl Master<'_> {
     async fn map(&mut self, num: ConfigNum) -> Result<ShardMap, RecoveryError> {
         match self {
             Self::Running(client) => client.map(Some(num)).await.map_err(no_master),
-            Self::Recovered(state, _) => {
+            Self::Recovered { state, .. } => {
                 Ok(state.map(num).expect("the overview covers it").clone())
             }
         }
     }
 }
 
+/// Refuses a recovery whose shardmaster does not answer.
 pub(super) fn no_master(cause: impl std::fmt::Display) -> RecoveryError {
     let hint = "a group needs its shardmaster; start or recover that first, or pass --addr";
     RecoveryError::Unreachable(format!("{hint} ({cause})"))
@@ -114,6 +128,7 @@ pub(super) async fn catch_up(
     let state = survivor.machine_mut();
     let group = state.group();
     let gid = group.gid();
+
     let overview = master.overview().await?;
     let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
     if group.map().num > overview.map.num {
@@ -128,44 +143,56 @@ pub(super) async fn catch_up(
              empty directories"
         )));
     }
+
     // The group may have gone on with members of which this directory has never heard.
     let listed = store.group(gid, &overview.map);
-    let is_up = async |node: &NodeId| listed.status(*node).await.ok().map(|_| *node);
-    if let Some(node) =
-        join_all(listed.servers().iter().map(is_up)).await.into_iter().flatten().next()
-    {
+    if let Some(node) = first_running(&listed).await {
         return Err(RecoveryError::MemberIsUp(node));
     }
+
+    // Find out what has happened in the entries that the group has lost.
     let installed = overview.installed.get(&gid).copied().unwrap_or_default();
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
     let elsewhere = served_elsewhere(group, &maps, &overview, store, timeout).await?;
 
+    // End the moves of the group's own configuration, and then those of each missed one.
     state.end_backup();
     let mut emptied = BTreeSet::new();
-    for map in [None].into_iter().chain(maps.into_iter().map(Some)) {
-        if let Some(map) = map {
-            apply(state, MigratorCommand::Reconfigure(Box::new(map)));
-        }
+    let mut maps = maps.into_iter();
+    loop {
         emptied.extend(finish_moves(state, &elsewhere, installed));
-        if let Master::Recovered(_, as_node) = &master {
+        if let Master::Recovered { as_node, .. } = &master {
             let dropped = end_dropped_shards(state, &overview.map, as_node, timeout).await;
-            emptied.extend(&dropped - &elsewhere);
+            emptied.extend(dropped.difference(&elsewhere));
         }
+        let Some(map) = maps.next() else { break };
+        apply(state, MigratorCommand::Reconfigure(Box::new(map)));
     }
-    let is_duplicate = |(shard, owned): (ShardId, &shardkv::layer::OwnedShard<_>)| {
-        owned.phase.is_serving() && elsewhere.contains(&shard)
-    };
+
     let num = state.group().map().num;
-    if num < installed || state.group().owned().any(is_duplicate) {
+    let has_duplicate = state
+        .group()
+        .owned()
+        .any(|(shard, owned)| owned.phase.is_serving() && elsewhere.contains(&shard));
+    if num < installed || has_duplicate {
         return Err(too_far_behind(gid));
     }
+
+    // The lost entries may have issued versions, which no other write must get again.
     state.skip_versions();
+
     let mut remark = format!("{gid} goes on from {num}");
     if !emptied.is_empty() {
         let shards = format_ranges(emptied.into_iter().map(|shard| shard.0));
         remark += &format!("; these shards arrived later and LOSE ALL KEYS: {shards}");
     }
     Ok(remark + "; its latest transactions may stay half applied")
+}
+
+/// Asks all replicas of `group`, and returns the first in the list that answers.
+async fn first_running(group: &paxosrsm::client::Connections<Group>) -> Option<NodeId> {
+    let ask = async |node: &NodeId| group.status(*node).await.ok().map(|_| *node);
+    join_all(group.servers().iter().map(ask)).await.into_iter().flatten().next()
 }
 
 /// Applies a step that the group's migrator would have proposed.
@@ -196,8 +223,11 @@ async fn missed_maps(
     let first = group.map().num.next().max(overview.map.since(group.gid()).unwrap_or_default());
     let last = match master {
         Master::Running(_) => installed.next().max(first).min(overview.map.num),
-        Master::Recovered(..) => overview.map.num,
+        // The reports that `installed` rests on may be lost too.
+        Master::Recovered { .. } => overview.map.num,
     };
+
+    // The shardmaster has discarded the configurations before its oldest, so those are made up.
     let mut maps = Vec::new();
     let oldest = master.map(overview.oldest.max(first).min(last)).await?;
     for num in (first.0..=last.0).map(ConfigNum) {
@@ -221,32 +251,30 @@ async fn served_elsewhere(
 ) -> Result<BTreeSet<ShardId>, RecoveryError> {
     let gid = group.gid();
     let latest = &overview.map;
-    let draining = overview.draining_groups();
+
+    // A shard has not moved if the group serves it, and no later configuration has reassigned it.
     let assigned = missed.iter().flat_map(|map| map.shards_of(gid));
     let mut moved: BTreeSet<_> = group.owned().map(|(shard, _)| shard).chain(assigned).collect();
-    let is_settled = |shard: &ShardId| {
-        group.owned().any(|(id, owned)| id == *shard && owned.phase == Phase::Serving)
-            && latest.assignment(*shard).is_some_and(|it| it.since <= group.map().num)
-    };
-    moved.retain(|shard| !is_settled(shard));
+    for (shard, owned) in group.owned() {
+        let is_unchanged =
+            latest.assignment(shard).is_some_and(|assignment| assignment.since <= group.map().num);
+        if owned.phase == Phase::Serving && is_unchanged {
+            moved.remove(&shard);
+        }
+    }
+
+    // Only the owners and the sources of those shards have to answer, if they still have data.
+    let draining = overview.draining_groups();
     let holders = |shard: &ShardId| latest.sources(*shard).chain([latest.owner(*shard)]);
     let mut others: BTreeSet<Gid> = moved.iter().flat_map(holders).collect();
-    others.retain(|it| *it != gid && (latest.groups.contains_key(it) || draining.contains(it)));
+    others.remove(&gid);
+    others.retain(|other| latest.groups.contains_key(other) || draining.contains(other));
+
     let ask = async || {
         let mut served = BTreeSet::new();
         for &other in &others {
             let Some(overview) = group_overview(store.group(other, latest), timeout).await else {
-                // Recovering a later set and giving it up both need the shardmaster.
-                let step = match (gid, other) {
-                    (FIRST_SET, _) => {
-                        "start a majority of its nodes or, if they are lost too, restore a backup into a new cluster"
-                    }
-                    (_, FIRST_SET) => "start or recover it first",
-                    _ => "start it, or give it up with `synod shard leave --lost`",
-                };
-                return Err(RecoveryError::refused(format!(
-                    "{other} does not answer, and may have exchanged shards with {gid}: {step}"
-                )));
+                return Err(silent_partner(gid, other));
             };
             served.extend(overview.serving.into_iter().map(|(shard, _)| shard));
         }
@@ -254,6 +282,8 @@ async fn served_elsewhere(
         Ok(served)
     };
     let served = ask().await?;
+
+    // One round could miss a shard that is on its way from one of the others to another.
     if others.len() > 1 {
         tokio::time::sleep(SETTLE_TIME).await;
         if ask().await? != served {
@@ -265,6 +295,21 @@ async fn served_elsewhere(
     Ok(served)
 }
 
+/// Refuses a survivor of `gid`, because the group `other` does not say which shards it serves.
+fn silent_partner(gid: Gid, other: Gid) -> RecoveryError {
+    // Recovering a later set and giving it up both need the shardmaster.
+    let step = if gid == FIRST_SET {
+        "start a majority of its nodes or, if they are lost too, restore a backup into a new cluster"
+    } else if other == FIRST_SET {
+        "start or recover it first"
+    } else {
+        "start it, or give it up with `synod shard leave --lost`"
+    };
+    RecoveryError::refused(format!(
+        "{other} does not answer, and may have exchanged shards with {gid}: {step}"
+    ))
+}
+
 /// Finishes the moves of the group's configuration that are over for the others. Returns the shards
 /// that start empty.
 fn finish_moves(
@@ -273,23 +318,30 @@ fn finish_moves(
     installed: ConfigNum,
 ) -> BTreeSet<ShardId> {
     use MigratorCommand::{Abandon, Drop, Freeze, StartEmpty};
+
     let mut commands = Vec::new();
     let mut emptied = BTreeSet::new();
     for (shard, owned) in state.group().owned() {
-        match (owned.phase.clone(), elsewhere.contains(&shard)) {
-            (Phase::Outgoing { config, .. }, true) => {
+        let is_elsewhere = elsewhere.contains(&shard);
+        match owned.phase {
+            // The group has handed the shard over in its lost entries.
+            Phase::Outgoing { config, .. } if is_elsewhere => {
                 commands.extend([Freeze { shard, config }, Drop { shard, config }]);
             }
-            (Phase::Incoming { config, .. }, true) if config <= installed => {
-                commands.push(Abandon { shard, config });
-            }
-            (Phase::Incoming { config, .. }, false) if config <= installed => {
-                commands.push(StartEmpty { shard, config });
-                emptied.insert(shard);
+            // The group has received the shard in its lost entries, so the old owner has dropped
+            // its copy. The keys are lost, unless the shard has moved on since.
+            Phase::Incoming { config, .. } if config <= installed => {
+                if is_elsewhere {
+                    commands.push(Abandon { shard, config });
+                } else {
+                    commands.push(StartEmpty { shard, config });
+                    emptied.insert(shard);
+                }
             }
             _ => {}
         }
     }
+
     for command in commands {
         apply(state, command);
     }
@@ -304,24 +356,29 @@ async fn end_dropped_shards(
     as_node: &paxosrsm::client::Connections<Group>,
     timeout: Duration,
 ) -> BTreeSet<ShardId> {
+    let phases: Vec<_> =
+        state.group().owned().map(|(shard, owned)| (shard, owned.phase.clone())).collect();
+
     let mut emptied = BTreeSet::new();
-    for (shard, phase) in
-        state.group().owned().map(|(shard, owned)| (shard, owned.phase.clone())).collect::<Vec<_>>()
-    {
+    for (shard, phase) in phases {
         let Phase::Incoming { config, cursor, .. } = phase else { continue };
         let query = Query::Chunk { shard, config, from: cursor }.to_bytes();
+        let sources: Vec<_> =
+            state.group().map().sources(shard).filter(|source| !latest.is_lost(*source)).collect();
+
         let mut answers = Vec::new();
-        // An old owner that is no longer listed has handed over all its shards, or is lost.
-        for from in
-            state.group().map().sources(shard).filter(|it| !latest.is_lost(*it)).collect::<Vec<_>>()
-        {
-            let Some(members) = latest.members(from) else { continue };
-            let addrs = members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str())));
+        for source in sources {
+            // An old owner that is no longer listed has handed over all its shards, or is lost.
+            let Some(members) = latest.members(source) else { continue };
+            let addrs =
+                members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect();
             let mut client =
-                RetryingClient::new(as_node.to_group(from, &addrs.collect()), net::random_nonce());
+                RetryingClient::new(as_node.to_group(source, &addrs), net::random_nonce());
+            // An old owner that does not answer may still have the shard, so the group keeps waiting.
             let Ok(result) = client.query(query.clone(), timeout).await else { return emptied };
             answers.push(QueryResult::decode(&result));
         }
+
         if answers.contains(&Some(QueryResult::Superseded)) {
             apply(state, MigratorCommand::Abandon { shard, config });
         } else if answers.iter().all(|answer| *answer == Some(QueryResult::NoSuchShard)) {
