@@ -100,7 +100,7 @@ impl World {
     fn is_at_rest(&self, report: &Report) -> bool {
         // Enough spares are about to form a set.
         let has_enough_spares = report.idle.len() >= self.placement.replicas;
-        if report.health.0 != HealthLevel::Healthy || report.is_changing || has_enough_spares {
+        if report.health.level != HealthLevel::Healthy || report.is_changing || has_enough_spares {
             return false;
         }
 

@@ -2,14 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use futures_util::{
-    FutureExt,
-    future::{join, join_all, select_ok},
-};
+use futures_util::future::{join, join_all, select_ok};
 use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::CONNECT_TIMEOUT};
 use paxosrsm::{
     Client, Codec, Service,
@@ -23,7 +19,7 @@ use tokio::time::Instant;
 use txn2pc::TxnHandle;
 
 use crate::{
-    health::{Activity, GroupStatus},
+    health::{Activity, GroupStatus, OldestPrepared, Unreached},
     message::{self, CALL_TIMEOUT, Failure, Reply, Request},
     overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
     registry::{Command, FIRST_SET, GroupId, Refusal, Registry},
@@ -71,6 +67,7 @@ impl Connections {
                 seed,
             )
         }
+
         Self {
             network: Arc::clone(network),
             nodes: message::connect(network, identity.clone(), BTreeMap::new()),
@@ -119,31 +116,32 @@ impl Connections {
         remarks.iter().map(|remark| format!("node {} {remark}", node.0)).collect()
     }
 
-    /// Returns pairs of a set and a group that the leader of the set's shards cannot reach.
-    pub(crate) async fn unreached(&self, view: &Overview) -> Vec<(Gid, GroupId)> {
-        let ask = async |&gid: &Gid| {
-            let leader = view.leader(GroupId::Shards(gid))?.node;
-            match self.call(&view.registry, leader, Request::Unreached).await {
-                Ok(Reply::Unreached(groups)) => Some(groups.into_iter().map(move |it| (gid, it))),
-                _ => None,
+    /// Asks the leader of each group of shards which other groups it cannot reach.
+    pub(crate) async fn unreached(&self, view: &Overview) -> Vec<Unreached> {
+        let ask = async |&from: &Gid| {
+            let Some(leader) = view.leader(GroupId::Shards(from)) else { return Vec::new() };
+            match self.call(&view.registry, leader.node, Request::Unreached).await {
+                Ok(Reply::Unreached(groups)) => {
+                    groups.into_iter().map(|to| Unreached { from, to }).collect()
+                }
+                _ => Vec::new(),
             }
         };
-        join_all(view.registry.sets.keys().map(ask)).await.into_iter().flatten().flatten().collect()
+        join_all(view.registry.sets.keys().map(ask)).await.into_iter().flatten().collect()
     }
 
     /// Returns the oldest prepared transaction of each group whose leader reports one, with its age.
-    pub(crate) async fn oldest_prepared(&self, view: &Overview) -> Vec<(Gid, TxnHandle, Duration)> {
+    pub(crate) async fn oldest_prepared(&self, view: &Overview) -> Vec<OldestPrepared> {
         let ask = async |&gid: &Gid| {
             let group = GroupId::Shards(gid);
             let query = txn2pc::Query::OldestPrepared.to_bytes();
             let leader = view.leader(group)?.node;
             let result = self.group(&view.registry, group).query_once(leader, query).await.ok()?;
             match Codec::decode(&result)? {
-                txn2pc::QueryResult::OldestPrepared(Some(txn2pc::OldestTxn {
-                    id,
-                    participants,
-                    age,
-                })) => Some((gid, TxnHandle { id, participants }, age)),
+                txn2pc::QueryResult::OldestPrepared(Some(oldest)) => {
+                    let txn = TxnHandle { id: oldest.id, participants: oldest.participants };
+                    Some(OldestPrepared { gid, txn, age: oldest.age })
+                }
                 _ => None,
             }
         };
@@ -163,7 +161,9 @@ impl Connections {
     /// Returns a client of the registry that asks only `node` or, with `None`, the whole first set.
     fn registry_client(&self, known: &Registry, node: Option<NodeId>) -> Client<Registry> {
         let mut addrs = addrs_of(known, FIRST_SET);
-        addrs.retain(|other, _| node.is_none_or(|node| node == *other));
+        if let Some(node) = node {
+            addrs.retain(|other, _| *other == node);
+        }
         client(self.registry.to_group(Gid::NONE, &addrs))
     }
 
@@ -179,9 +179,14 @@ impl Connections {
 
     /// Like [`read`](Self::read), but asks all nodes at once, so that a silent one costs no time.
     pub(crate) async fn read_from_any(&self, known: &Registry) -> Option<Registry> {
-        let read = |node| Box::pin(self.read(known, Some(node)).map(|it| it.ok_or(())));
+        let read = |node| Box::pin(async move { self.read(known, Some(node)).await.ok_or(()) });
         let reads: Vec<_> = known.nodes_of(FIRST_SET).map(read).collect();
-        Some((!reads.is_empty()).then(|| select_ok(reads))?.await.ok()?.0)
+        // `select_ok` panics if it gets no future.
+        if reads.is_empty() {
+            return None;
+        }
+        let (registry, _) = select_ok(reads).await.ok()?;
+        Some(registry)
     }
 
     /// Submits a command. It may have been applied after `None`, and after [`Refusal::Outdated`].
@@ -191,7 +196,8 @@ impl Connections {
         node: Option<NodeId>,
         command: &Command,
     ) -> Option<Result<(), Refusal>> {
-        Some(self.registry_client(known, node).submit(command.clone()).await.ok()?.0)
+        let response = self.registry_client(known, node).submit(command.clone()).await.ok()?;
+        Some(response.0)
     }
 
     /// Asks every node and replica once, at the addresses of `book`. If the caller is a node, this also
@@ -202,32 +208,30 @@ impl Connections {
         book: &Registry,
         contacts: &mut Contacts,
     ) -> Overview {
-        let groups: Vec<_> = registry.sets.keys().copied().flat_map(GroupId::of_set).collect();
-        let polls = join_all(registry.nodes.keys().map(|node| self.poll(registry, book, *node)));
-        let surveys = join_all(groups.iter().map(|group| self.survey(book, *group)));
+        let nodes = registry.nodes.keys().copied();
+        let ids: Vec<_> = registry.sets.keys().copied().flat_map(GroupId::of_set).collect();
+        let polls = join_all(nodes.clone().map(|node| self.poll(registry, book, node)));
+        let surveys = join_all(ids.iter().map(|group| self.survey(book, *group)));
         let (polls, surveys) = join(polls, surveys).await;
-        let polls: BTreeMap<_, _> = registry.nodes.keys().copied().zip(polls).collect();
-        let groups: BTreeMap<_, _> = groups.into_iter().zip(surveys).collect();
-        // A node in a crash loop answers while it reads its logs, and one with a hung disk always does.
-        let activity = |node: NodeId| match registry.set_of(node) {
-            Some(gid) if registry.is_staying(node) => GroupId::of_set(gid)
-                .map(|group| groups[&group].activity(node))
-                .fold(Activity::Current, Ord::min),
-            _ if polls[&node].room().is_some() => Activity::Current,
-            _ => Activity::Failing,
-        };
-        let round = polls.keys().map(|node| (*node, activity(*node))).collect();
+        let polls: BTreeMap<_, _> = nodes.zip(polls).collect();
+        let groups: BTreeMap<_, _> = ids.into_iter().zip(surveys).collect();
+
+        let round: BTreeMap<_, _> = polls
+            .iter()
+            .map(|(&node, poll)| (node, activity(registry, &groups, node, poll)))
+            .collect();
+
+        // The downtime of a node counts anew while its set has no majority.
         for (gid, set) in &registry.sets {
-            let working =
-                set.nodes.iter().filter(|node| activity(**node) != Activity::Failing).count();
-            if 2 * working <= set.nodes.len()
-                && groups[&GroupId::Shards(*gid)].leader_status().is_none()
-            {
+            let working = set.nodes.iter().filter(|node| round[node] != Activity::Failing).count();
+            let has_leader = groups[&GroupId::Shards(*gid)].leader_status().is_some();
+            if 2 * working <= set.nodes.len() && !has_leader {
                 for node in &set.nodes {
                     contacts.excuse(*node);
                 }
             }
         }
+
         let mut view = Overview {
             registry: registry.clone(),
             contacts: contacts.update(Time::ZERO.plus(self.created_at.elapsed()), &round),
@@ -240,19 +244,26 @@ impl Connections {
         view
     }
 
+    fn versions(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
+        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Asks whether `node` is up. If the caller is a node, also sends `registry` to a node that lacks it.
     async fn poll(&self, registry: &Registry, book: &Registry, node: NodeId) -> Poll {
-        let versions = || self.versions.lock().unwrap_or_else(PoisonError::into_inner);
         let me = self.nodes.identity().node();
-        let is_behind = versions().get(&node).is_none_or(|version| *version < registry.version);
-        let news = (is_behind && me.is_some()).then(|| registry.clone());
+        let is_behind =
+            self.versions().get(&node).is_none_or(|version| *version < registry.version);
+        let news = if is_behind && me.is_some() { Some(registry.clone()) } else { None };
         match self.call(book, node, Request::Poll(news)).await {
             Ok(Reply::Polled(version, room)) => {
-                versions().insert(node, version);
+                self.versions().insert(node, version);
                 return Poll::Answered(room);
             }
             Err(error @ CallError::NotConnected(_)) if !error.is_connect_timeout() => {}
             _ => return Poll::Silent,
         }
+
+        // The connection has failed without a timeout, so another node may be at the address.
         let address = |node| Some(book.nodes.get(&node)?.address.as_str());
         let Some(addr) = address(node) else { return Poll::Silent };
         let is_newer = |(id, copy): &(NodeId, Registry)| copy.cluster == book.cluster && *id > node;
@@ -264,17 +275,21 @@ impl Connections {
         }
     }
 
+    /// Asks each node of the set that holds `group` for the status of its replica.
     async fn survey(&self, registry: &Registry, group: GroupId) -> GroupStatus {
         let connections = self.group(registry, group);
-        let ask = async |node| (node, connections.status(node).await.map_err(|it| it.to_string()));
+        let ask =
+            async |node| (node, connections.status(node).await.map_err(|error| error.to_string()));
         GroupStatus::of_replies(join_all(registry.nodes_of(group.set()).map(ask)).await)
     }
 
+    /// Asks the shardmaster's leader for the groups of its latest configuration.
     async fn shards(&self, view: &Overview, book: &Registry) -> Option<ShardsReport> {
         let leader = view.leader(GroupId::Shardmaster)?.node;
         let shardmaster = self.group(book, GroupId::Shardmaster);
         let result = shardmaster.query_once(leader, Query::Overview.to_bytes()).await.ok()?;
         let QueryResult::Overview(overview) = QueryResult::decode(&result)? else { return None };
+
         let map = &overview.map;
         Some(ShardsReport {
             latest: map.num,
@@ -300,10 +315,29 @@ impl Poll {
     }
 }
 
+/// Judges a node of a set by its worst replica, and any other node by its `poll`.
+///
+/// The poll says too little of a node that has replicas: a node in a crash loop answers while it reads
+/// its logs, and one with a hung disk always does.
+fn activity(
+    registry: &Registry,
+    groups: &BTreeMap<GroupId, GroupStatus>,
+    node: NodeId,
+    poll: &Poll,
+) -> Activity {
+    match registry.set_of(node) {
+        Some(gid) if registry.is_staying(node) => GroupId::of_set(gid)
+            .map(|group| groups[&group].activity(node))
+            .fold(Activity::Current, Ord::min),
+        _ if matches!(poll, Poll::Answered(_)) => Activity::Current,
+        _ => Activity::Failing,
+    }
+}
+
 /// Returns what the planner needs to know of a group.
 fn report(group: &GroupStatus) -> GroupReport {
-    let statuses = || group.nodes.iter().flat_map(|(_, status)| status);
-    let replica = |NodeStatus { replica, log, .. }: &NodeStatus| {
+    let mut replicas = BTreeMap::new();
+    for NodeStatus { replica, log, .. } in group.statuses() {
         let report = ReplicaReport {
             state: group.state(replica.me),
             disk: replica.consensus.member.as_ref().map(|member| member.disk),
@@ -312,17 +346,23 @@ fn report(group: &GroupStatus) -> GroupReport {
             available_bytes: log.as_ref().map_or(u64::MAX, |log| log.available_bytes),
             memory: replica.memory,
         };
-        (replica.me, report)
-    };
-    // A deposed leader may not know yet of the changes that others have seen.
-    let newest = group.membership();
-    let leaders = statuses().map(|status| &status.replica).filter(|it| {
-        it.consensus.role == Role::Leader && it.consensus.membership.as_ref() == newest
+        replicas.insert(replica.me, report);
+    }
+    GroupReport { replicas, leader: leader_report(group) }
+}
+
+/// Returns the report of the latest leader that knows the newest membership. A deposed leader may not
+/// know yet of the changes that others have seen.
+fn leader_report(group: &GroupStatus) -> Option<LeaderReport> {
+    let newest = group.membership()?;
+    let leaders = group.statuses().map(|status| &status.replica).filter(|replica| {
+        replica.consensus.role == Role::Leader
+            && replica.consensus.membership.as_ref() == Some(newest)
     });
-    let leader = leaders.max_by_key(|it| it.consensus.term).and_then(|it| {
-        let membership = it.consensus.membership.clone()?;
-        let peers = it.consensus.peers.clone();
-        Some(LeaderReport { node: it.me, membership, peers })
-    });
-    GroupReport { replicas: statuses().map(replica).collect(), leader }
+    let leader = leaders.max_by_key(|replica| replica.consensus.term)?;
+    Some(LeaderReport {
+        node: leader.me,
+        membership: Arc::clone(newest),
+        peers: leader.consensus.peers.clone(),
+    })
 }

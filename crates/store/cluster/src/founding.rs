@@ -59,36 +59,38 @@ pub enum Decision {
 /// Decides for the empty node `me`.
 #[must_use]
 pub fn decide(me: &Description, answers: &Answers) -> Decision {
-    let nodes = || answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)));
-    let members =
-        || nodes().filter_map(|(addr, node)| Some((addr, node.member.as_ref()?.1.cluster)));
-    if let Some((first, cluster)) = members().next() {
-        return match members().find(|(_, other)| *other != cluster) {
-            Some((second, _)) => Decision::TwoClusters(first.clone(), second.clone()),
-            None => Decision::Register(members().map(|(addr, _)| addr.clone()).collect()),
-        };
+    let nodes: Vec<(&String, &Description)> =
+        answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?))).collect();
+    if let Some(decision) = join_existing(&nodes) {
+        return decision;
     }
-    let is_listed = answers.is_empty() || nodes().any(|(_, node)| node.instance == me.instance);
-    let differs = |node: &Description| (&node.join, node.replicas) != (&me.join, me.replicas);
-    if let Some((addr, _)) = nodes().find(|(_, node)| is_listed && differs(node)) {
+
+    // All nodes that answer are empty. Only those that are in the list found the cluster together.
+    let is_listed =
+        answers.is_empty() || nodes.iter().any(|(_, node)| node.instance == me.instance);
+    let differs = |node: &Description| node.join != me.join || node.replicas != me.replicas;
+    if is_listed && let Some(&(addr, _)) = nodes.iter().find(|(_, node)| differs(node)) {
         return Decision::OtherSettings(addr.clone());
     }
-    if let Some(caller) =
-        nodes().map(|(_, node)| node).chain([me]).find_map(|it| it.caller.as_ref())
-    {
+
+    // A call shows that a cluster exists, and a silent node may belong to one.
+    let mut empty_nodes = nodes.iter().map(|(_, node)| *node).chain([me]);
+    if let Some(caller) = empty_nodes.find_map(|node| node.caller.as_ref()) {
         return Decision::Wait(format!(
             "its cluster ({caller} still calls these addresses, so no new one is founded: restart \
              with the original --data, or add that node to --join, or stop all nodes of that cluster)"
         ));
     }
-    let silent = answers
+    let silent: Vec<_> = answers
         .iter()
-        .filter_map(|(addr, answer)| Some(format!("{addr} ({})", answer.as_ref().err()?)));
-    let silent = Vec::from_iter(silent);
+        .filter_map(|(addr, answer)| Some(format!("{addr} ({})", answer.as_ref().err()?)))
+        .collect();
     if !silent.is_empty() {
         return Decision::Wait(silent.join(", "));
     }
-    match nodes().next() {
+
+    // The node at the first address founds the cluster.
+    match nodes.first() {
         Some((addr, _)) if !is_listed => Decision::Wait(format!(
             "{addr} (it is empty too; to found a cluster, give each node the same --join, which \
              includes its own address)"
@@ -96,11 +98,28 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
         Some((addr, first)) if first.instance != me.instance => {
             Decision::Wait(format!("{addr} (it is empty too, and has not founded a cluster yet)"))
         }
-        // A node may be listed under two names.
-        _ => Decision::Found(
-            nodes().map(|(_, node)| node.instance).collect::<BTreeSet<_>>().len().max(1),
-        ),
+        _ => {
+            // A node may be listed under two names.
+            let founders: BTreeSet<_> = nodes.iter().map(|(_, node)| node.instance).collect();
+            Decision::Found(founders.len().max(1))
+        }
     }
+}
+
+/// Decides for the case that some of the `nodes` at these addresses belong to a cluster.
+fn join_existing(nodes: &[(&String, &Description)]) -> Option<Decision> {
+    let mut members = Vec::new();
+    for &(addr, node) in nodes {
+        if let Some((_, registry)) = &node.member {
+            members.push((addr, registry.cluster));
+        }
+    }
+
+    let &(first, cluster) = members.first()?;
+    if let Some(&(second, _)) = members.iter().find(|(_, other)| *other != cluster) {
+        return Some(Decision::TwoClusters(first.clone(), second.clone()));
+    }
+    Some(Decision::Register(members.into_iter().map(|(addr, _)| addr.clone()).collect()))
 }
 
 /// What the founder of a set does while it has no replica of the set's group.
@@ -118,10 +137,13 @@ pub(crate) enum GroupDecision {
 ///
 /// A founder saves its replica before it adds members, so a crash never leads to `OlderCopy`.
 pub(crate) fn decide_group(phase: Phase, has_members: bool) -> GroupDecision {
-    match (phase, has_members) {
-        (_, true) | (Phase::Serving, _) => GroupDecision::OlderCopy,
-        (Phase::Founding, false) => GroupDecision::Found,
+    if has_members {
+        return GroupDecision::OlderCopy;
+    }
+    match phase {
+        Phase::Founding => GroupDecision::Found,
+        Phase::Serving => GroupDecision::OlderCopy,
         // The group either exists, or was abandoned before its founding and is about to be dropped.
-        (Phase::Draining, false) => GroupDecision::Wait,
+        Phase::Draining => GroupDecision::Wait,
     }
 }

@@ -11,7 +11,7 @@ mod stopping;
 mod transactions;
 mod whole_store;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use net::Addr;
@@ -27,8 +27,8 @@ use shardkv::ShardId;
 
 use crate::{registry::GroupId, tolerance::Tolerance};
 pub use stopping::{StopObstacle, check_stop};
-pub use transactions::stuck_transactions;
-pub(crate) use whole_store::of_cluster;
+pub use transactions::{OldestPrepared, stuck_transactions};
+pub(crate) use whole_store::{Inspection, Unreached};
 
 /// The number of slots that a replica may lack and still be up. Under load it always lacks some.
 const MAX_LAG_SLOTS: u64 = 256;
@@ -64,21 +64,31 @@ impl Report {
     /// Returns a report that has only a verdict.
     #[must_use]
     pub fn new(health: Health) -> Self {
-        let (findings, groups, shards, down, idle, tolerance) = <_>::default();
-        Self { health, findings, is_changing: false, groups, shards, down, idle, tolerance }
+        Self {
+            health,
+            findings: Vec::new(),
+            is_changing: false,
+            groups: Vec::new(),
+            shards: None,
+            down: None,
+            idle: Vec::new(),
+            tolerance: None,
+        }
     }
 
     /// Returns the report on a store that cannot be asked, because of `error`.
     pub fn unreachable(error: impl fmt::Display) -> Self {
         let reason = error.to_string().trim_start_matches("not applied: ").to_owned();
-        Self::new(Health(HealthLevel::NotServing, reason))
+        Self::new(Health::new(HealthLevel::NotServing, reason))
     }
 
     /// Returns the memory of each node that has reported it, as its server with the most data sees it.
     #[must_use]
     pub fn memory(&self) -> BTreeMap<NodeId, MemoryUse> {
         let replicas = self.groups.iter().flat_map(|(_, group)| group.replicas());
-        let mut all: Vec<_> = replicas.filter_map(|it| Some((it.me, it.memory?))).collect();
+        let mut all: Vec<_> =
+            replicas.filter_map(|replica| Some((replica.me, replica.memory?))).collect();
+        // Of several entries for one node, the map keeps the last.
         all.sort_by_key(|(_, memory)| memory.data_bytes);
         all.into_iter().collect()
     }
@@ -86,7 +96,9 @@ impl Report {
     /// Returns the verdict and the findings in one line.
     #[must_use]
     pub fn summary(&self) -> String {
-        [&[self.health.to_string()], &self.findings[..]].concat().join("; ")
+        let mut parts = vec![self.health.to_string()];
+        parts.extend_from_slice(&self.findings);
+        parts.join("; ")
     }
 }
 
@@ -140,19 +152,30 @@ impl HealthLevel {
 }
 
 /// A state and its explanation, which are displayed as one sentence.
-pub struct Health(pub HealthLevel, pub String);
+pub struct Health {
+    /// The state.
+    pub level: HealthLevel,
+    /// The explanation.
+    pub text: String,
+}
 
 impl Health {
+    /// Returns the state `level` with the explanation `text`.
+    #[must_use]
+    pub fn new(level: HealthLevel, text: String) -> Self {
+        Self { level, text }
+    }
+
     /// Returns whether the store is healthy or degraded.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        self.0 < HealthLevel::NotServing
+        self.level < HealthLevel::NotServing
     }
 }
 
 impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.0.name(), self.1)
+        write!(f, "{}: {}", self.level.name(), self.text)
     }
 }
 
@@ -192,18 +215,33 @@ impl MemberState {
 
     /// Returns what is wrong with a replica of `node` that runs but does not work, and the next step.
     #[must_use]
-    pub fn fault(self, NodeId(id): NodeId) -> Option<(String, &'static str)> {
+    pub fn fault(self, NodeId(id): NodeId) -> Option<Fault> {
         Some(match self {
-            Self::DiskHangs => (format!("the disk of node {id} hangs"), "repair it"),
+            Self::DiskHangs => Fault::new(format!("the disk of node {id} hangs"), "repair it"),
             Self::CutOff => {
-                (format!("node {id} has no contact with the leader"), "check its network")
+                Fault::new(format!("node {id} has no contact with the leader"), "check its network")
             }
-            Self::Refused => (
+            Self::Refused => Fault::new(
                 format!("node {id} has lost its disk, and cannot vote again"),
                 "delete its data directory and start it again",
             ),
             Self::Up | Self::Behind | Self::Unreachable | Self::NoMember => return None,
         })
+    }
+}
+
+/// Something that is wrong, and what the operator can do about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fault {
+    /// What is wrong, such as `the disk of node 2 hangs`.
+    pub problem: String,
+    /// The next step, such as `repair it`.
+    pub step: String,
+}
+
+impl Fault {
+    pub(crate) fn new(problem: String, step: impl Into<String>) -> Self {
+        Self { problem, step: step.into() }
     }
 }
 
@@ -250,8 +288,21 @@ impl GroupStatus {
         Self { gid: Gid::NONE, nodes, addrs: BTreeMap::new(), can_read: false }
     }
 
+    fn was_asked(&self, node: NodeId) -> bool {
+        self.nodes.iter().any(|(asked, _)| *asked == node)
+    }
+
+    fn has_replied(&self, node: NodeId) -> bool {
+        self.nodes.iter().any(|(asked, reply)| *asked == node && reply.is_ok())
+    }
+
+    /// Iterates over the statuses of the nodes that have replied.
+    pub(crate) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok())
+    }
+
     fn replicas(&self) -> impl Iterator<Item = &ReplicaStatus> {
-        self.nodes.iter().flat_map(|(_, status)| status).map(|status| &status.replica)
+        self.statuses().map(|status| &status.replica)
     }
 
     fn replica(&self, node: NodeId) -> Option<&ReplicaStatus> {
@@ -276,13 +327,18 @@ impl GroupStatus {
     /// Returns the leader with the highest term. The leader that a follower names counts only
     /// if that leader did not reply itself.
     fn leader(&self) -> Option<NodeId> {
-        let has_no_reply = |node: &NodeId| self.replicas().all(|replica| replica.me != *node);
-        let claims = self.nodes.iter().flat_map(|(_, status)| status).filter_map(|status| {
+        let mut claims = Vec::new();
+        for status in self.statuses() {
             let consensus = &status.replica.consensus;
-            let itself = is_leader(status).then_some(status.replica.me);
-            Some((consensus.term, itself.or(consensus.leader.filter(has_no_reply))?))
-        });
-        claims.max().map(|(_, leader)| leader)
+            if is_leader(status) {
+                claims.push((consensus.term, status.replica.me));
+            } else if let Some(leader) = consensus.leader
+                && self.replica(leader).is_none()
+            {
+                claims.push((consensus.term, leader));
+            }
+        }
+        claims.into_iter().max().map(|(_, leader)| leader)
     }
 
     /// Returns the status of the leader, if it has replied.
@@ -299,24 +355,40 @@ impl GroupStatus {
     #[must_use]
     pub fn state(&self, node: NodeId) -> MemberState {
         let peer = self.peer(node);
-        let is_refused = peer.is_some_and(|peer| peer.is_refused);
         let Some(replica) = self.replica(node) else {
+            let is_refused = peer.is_some_and(|peer| peer.is_refused);
             return if is_refused { MemberState::Refused } else { MemberState::Unreachable };
         };
-        let own = replica.consensus.member.as_ref().map(|member| member.disk);
-        let listed = self.membership().map(|all| all.member(node).map(|member| member.disk));
-        let is_other = |leader| node != leader && replica.consensus.leader != Some(leader);
-        let unapplied = replica.consensus.committed.0.saturating_sub(replica.applied.0);
-        let lag = peer.map_or(Some(0), |peer| peer.lag);
-        match listed {
-            Some(None) => MemberState::NoMember,
+        let consensus = &replica.consensus;
+
+        if let Some(membership) = self.membership() {
+            let Some(listed) = membership.member(node) else { return MemberState::NoMember };
             // The leader's `is_refused` may date from before the original disk was put back.
-            Some(disk) if disk != own => MemberState::Refused,
-            _ if replica.is_disk_stalled => MemberState::DiskHangs,
-            _ if self.leader().is_some_and(is_other) || lag.is_none() => MemberState::CutOff,
-            _ if lag.max(Some(unapplied)) > Some(MAX_LAG_SLOTS) => MemberState::Behind,
-            _ => MemberState::Up,
+            let own_disk = consensus.member.as_ref().map(|member| member.disk);
+            if own_disk != Some(listed.disk) {
+                return MemberState::Refused;
+            }
         }
+        if replica.is_disk_stalled {
+            return MemberState::DiskHangs;
+        }
+
+        // The replica must know its leader, and the leader must reach the replica.
+        if let Some(leader) = self.leader()
+            && leader != node
+            && consensus.leader != Some(leader)
+        {
+            return MemberState::CutOff;
+        }
+        let lag = match peer {
+            Some(PeerHealth { lag: None, .. }) => return MemberState::CutOff,
+            Some(PeerHealth { lag: Some(lag), .. }) => *lag,
+            // The replica leads, or no leader has reported on it.
+            None => 0,
+        };
+
+        let unapplied = consensus.committed.0.saturating_sub(replica.applied.0);
+        if lag.max(unapplied) > MAX_LAG_SLOTS { MemberState::Behind } else { MemberState::Up }
     }
 
     /// Returns whether the replica of `node` takes part in its group, or is ready to be added.
@@ -325,21 +397,23 @@ impl GroupStatus {
         match self.state(node) {
             MemberState::Up | MemberState::Behind => true,
             MemberState::NoMember => {
-                self.replica(node).is_some_and(|it| it.consensus.member.is_some())
+                self.replica(node).is_some_and(|replica| replica.consensus.member.is_some())
             }
             // The leader may reach a node that this program does not.
-            MemberState::Unreachable => {
-                let peer = self.peer(node).filter(|it| it.lag.is_some() && !it.is_disk_stalled);
-                peer.and_then(|it| it.last_contact).is_some_and(|time| time <= MAX_CONTACT_AGE)
-            }
+            MemberState::Unreachable => self.peer(node).is_some_and(|peer| {
+                let is_recent = peer.last_contact.is_some_and(|age| age <= MAX_CONTACT_AGE);
+                is_recent && peer.lag.is_some() && !peer.is_disk_stalled
+            }),
             MemberState::Refused | MemberState::DiskHangs | MemberState::CutOff => false,
         }
     }
 
     /// Returns how the replica of `node` counts toward the node's downtime.
     pub(crate) fn activity(&self, node: NodeId) -> Activity {
+        if !self.is_working(node) {
+            return Activity::Failing;
+        }
         match self.state(node) {
-            _ if !self.is_working(node) => Activity::Failing,
             MemberState::Behind | MemberState::NoMember => Activity::CatchingUp,
             _ => Activity::Current,
         }
@@ -355,6 +429,7 @@ impl GroupStatus {
             members.is_voter(node) || (may_learn && members.learners.len() == 1)
         };
         let has_leader = self.leader_status().is_some();
+
         Some(match self.state(node) {
             MemberState::Unreachable => "the replica does not run",
             MemberState::Refused => "the replica has lost its disk",
@@ -375,19 +450,22 @@ impl GroupStatus {
     pub fn member_health(&self, node: NodeId) -> MemberHealth {
         let state = self.state(node);
         let peer = self.peer(node);
-        let replica = self.replica(node).filter(|_| state != MemberState::Refused);
-        MemberHealth {
-            state,
-            committed: replica.map(|replica| replica.consensus.committed.0),
-            behind: replica.and(peer).and_then(|peer| peer.lag),
-            last_contact: peer.and_then(|peer| peer.last_contact),
+        let last_contact = peer.and_then(|peer| peer.last_contact);
+        match self.replica(node) {
+            Some(replica) if state != MemberState::Refused => MemberHealth {
+                state,
+                committed: Some(replica.consensus.committed.0),
+                behind: peer.and_then(|peer| peer.lag),
+                last_contact,
+            },
+            _ => MemberHealth { state, committed: None, behind: None, last_contact },
         }
     }
 
     /// Returns whether the newest membership has `node` as a learner.
     #[must_use]
     pub fn is_learner(&self, node: NodeId) -> bool {
-        self.membership().is_some_and(|all| all.learners.contains_key(&node))
+        self.membership().is_some_and(|membership| membership.learners.contains_key(&node))
     }
 
     /// Returns what the count of voters that are up does not say about a node.
@@ -399,28 +477,32 @@ impl GroupStatus {
             MemberState::NoMember => format!("node {id} is not a member"),
             MemberState::Up if is_learner => format!("node {id} is a learner"),
             MemberState::Unreachable if is_learner => format!("learner {id} is unreachable"),
-            state => state.fault(node)?.0,
+            state => state.fault(node)?.problem,
         })
     }
 
     /// Returns a problem that needs an operator even if all nodes are up.
     fn alarm(&self) -> Option<String> {
         for first in self.replicas() {
-            let difference =
-                |second: &ReplicaStatus| Some((second.me.0, first.difference(second)?.0));
-            if let Some((second, index)) = self.replicas().find_map(difference) {
-                let first = first.me.0;
-                return Some(format!(
-                    "nodes {first} and {second} have different states at index {index}"
-                ));
+            for second in self.replicas() {
+                if let Some(index) = first.difference(second) {
+                    return Some(format!(
+                        "nodes {} and {} have different states at index {}",
+                        first.me.0, second.me.0, index.0
+                    ));
+                }
             }
         }
+
         let full = self.replicas().find(|replica| replica.is_full)?;
-        let at_limit = full.memory.filter(|memory| memory.data_bytes >= memory.data_limit_bytes);
-        Some(match at_limit.and_then(describe_overhead) {
-            Some(overhead) => format!("{}; {overhead}", out_of_space(full.me)),
-            None => out_of_space(full.me),
-        })
+        let alarm = out_of_space(full.me);
+        if let Some(memory) = full.memory
+            && memory.data_bytes >= memory.data_limit_bytes
+            && let Some(overhead) = describe_overhead(memory)
+        {
+            return Some(format!("{alarm}; {overhead}"));
+        }
+        Some(alarm)
     }
 
     /// Returns whether any node is out of space.
@@ -460,38 +542,46 @@ impl GroupStatus {
     pub fn health(&self) -> Health {
         let health = self.availability();
         match self.alarm() {
-            Some(alarm) => Health(HealthLevel::Alarm, format!("{alarm}; {}", health.1)),
+            Some(alarm) => Health::new(HealthLevel::Alarm, format!("{alarm}; {}", health.text)),
             None => health,
         }
     }
 
+    /// Like [`health`](Self::health), but ignores the alarms.
     pub(crate) fn availability(&self) -> Health {
+        let mut health = self.quorum_health();
+        for (node, _) in &self.nodes {
+            if let Some(remark) = self.remark(*node) {
+                health.text += &format!("; {remark}");
+            }
+        }
+        health
+    }
+
+    /// Judges whether the group has a majority and a leader that answers, and with what margin.
+    fn quorum_health(&self) -> Health {
         let count = format!("{} of {} nodes up", self.count_up(), self.voters().len());
+        let not_serving = |cause| Health::new(HealthLevel::NotServing, format!("{cause}, {count}"));
+
         // A successful read proves enough votes, but says nothing about disks.
         let voting_at_most = if self.can_read && self.leader().is_some() {
             self.voters().into_iter().filter(|node| self.may_vote(*node)).count()
         } else {
             self.count_up()
         };
-        let (state, text) = match self.leader() {
-            _ if voting_at_most < self.majority() => {
-                (HealthLevel::NotServing, format!("no majority, {count}"))
-            }
-            None => (HealthLevel::NotServing, format!("no leader, {count}")),
-            _ if !self.can_read => {
-                (HealthLevel::NotServing, format!("no leader that answers, {count}"))
-            }
-            Some(NodeId(leader)) => {
-                let (state, margin) = match self.tolerated() {
-                    0 => (HealthLevel::Degraded, "one more failure stops it".to_owned()),
-                    tolerated => (HealthLevel::Healthy, format!("{tolerated} more can fail")),
-                };
-                (state, format!("node {leader} leads, {count}, {margin}"))
-            }
+        if voting_at_most < self.majority() {
+            return not_serving("no majority");
+        }
+        let Some(NodeId(leader)) = self.leader() else { return not_serving("no leader") };
+        if !self.can_read {
+            return not_serving("no leader that answers");
+        }
+
+        let (level, margin) = match self.tolerated() {
+            0 => (HealthLevel::Degraded, "one more failure stops it".to_owned()),
+            tolerated => (HealthLevel::Healthy, format!("{tolerated} more can fail")),
         };
-        let mut parts = vec![text];
-        parts.extend(self.nodes.iter().filter_map(|(node, _)| self.remark(*node)));
-        Health(state, parts.join("; "))
+        Health::new(level, format!("node {leader} leads, {count}, {margin}"))
     }
 }
 
@@ -500,13 +590,15 @@ impl GroupStatus {
 /// On a full node, a quarter of the reserve is enough: from then on, it refuses more than new data.
 #[must_use]
 pub fn describe_overhead(memory: MemoryUse) -> Option<String> {
-    let Overhead { record_bytes, pending_bytes, cache_bytes } = memory.overhead;
     let total_bytes = memory.overhead.total_bytes();
     let is_full = memory.data_bytes >= memory.data_limit_bytes;
     let min_bytes = if is_full { memory.reserve_bytes() / 4 } else { memory.data_limit_bytes / 10 };
     if total_bytes <= min_bytes {
         return None;
     }
+
+    // Name the parts that matter, the largest first.
+    let Overhead { record_bytes, pending_bytes, cache_bytes } = memory.overhead;
     let mut parts = [
         (record_bytes, "sessions and outcomes of requests, which go when their clients expire"),
         (pending_bytes, "locks, prepared transactions and moves, which go when they end"),
@@ -546,25 +638,27 @@ pub struct ShardCounts {
 
 impl ShardCounts {
     /// Returns the problems of the shards that have a group.
-    fn findings(self) -> Vec<(HealthLevel, String)> {
+    fn findings(self) -> Vec<Health> {
         let mut findings = Vec::new();
         if self.stuck > 0 {
             let hint = "check that the groups can reach the shardmaster and each other";
             let text = format!("no group serves {} of the shards: {hint}", self.stuck);
-            findings.push((HealthLevel::NotServing, text));
+            findings.push(Health::new(HealthLevel::NotServing, text));
         }
+
         if let Some(ShardId(shard)) = self.example_without_space {
             let command = format!("synod shard move --shard {shard} --group N");
             let hint = format!("add space, or assign them to another group, as with `{command}`");
             let count = self.without_space;
             let text =
                 format!("the new owner of {count} of the shards has no space for them: {hint}");
-            findings.push((HealthLevel::Alarm, text));
+            findings.push(Health::new(HealthLevel::Alarm, text));
         }
+
         if self.lost > 0 {
             let hint = "start its nodes with their original --data";
             let text = format!("the group of {} shards has lost its data: {hint}", self.lost);
-            findings.push((HealthLevel::Alarm, text));
+            findings.push(Health::new(HealthLevel::Alarm, text));
         }
         findings
     }
@@ -573,39 +667,45 @@ impl ShardCounts {
 /// Judges a sharded store by its worst group. `groups` includes the shardmaster.
 #[must_use]
 pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
-    let mut findings = Vec::new();
-    for group in groups {
-        let name = if group.gid.is_some() { &group.gid.to_string() } else { "the shardmaster" };
-        findings.push(match group.health() {
-            Health(HealthLevel::Healthy, _) => continue,
-            // The group has not taken its shards over yet, or has handed them all over.
-            Health(HealthLevel::NotServing, text)
-                if group.gid.is_some() && shards.unserved == 0 =>
-            {
-                (
-                    HealthLevel::Degraded,
-                    format!("{name} has {text}, but other groups serve all shards"),
-                )
-            }
-            Health(HealthLevel::NotServing, text) => {
-                (HealthLevel::NotServing, format!("{name} has {text}"))
-            }
-            Health(state, text) => (state, format!("in {name}, {text}")),
-        });
-    }
+    let mut findings: Vec<_> =
+        groups.iter().filter_map(|group| group_finding(group, shards)).collect();
     if shards.unassigned > 0 {
         let text = format!("no group has joined, so {} shards have no group", shards.unassigned);
-        findings.push((HealthLevel::NotServing, text));
+        findings.push(Health::new(HealthLevel::NotServing, text));
     }
     findings.extend(shards.findings());
     if findings.is_empty() {
         let tolerated = groups.iter().map(GroupStatus::tolerated).min().unwrap_or_default();
-        findings.push((HealthLevel::Healthy, format!("in each group {tolerated} more can fail")));
+        let text = format!("in each group {tolerated} more can fail");
+        findings.push(Health::new(HealthLevel::Healthy, text));
     }
-    findings.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
-    let texts = findings.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>().join("; ");
-    let moving = shards.moving.map_or(String::new(), |count| format!("; shards moving: {count}"));
-    Health(findings[0].0, texts + &moving)
+
+    // The worst finding comes first, and gives the verdict.
+    findings.sort_by_key(|finding| Reverse(finding.level));
+    let level = findings[0].level;
+    let mut texts: Vec<_> = findings.into_iter().map(|finding| finding.text).collect();
+    if let Some(count) = shards.moving {
+        texts.push(format!("shards moving: {count}"));
+    }
+    Health::new(level, texts.join("; "))
+}
+
+/// Returns what the condition of one group means for its sharded store, unless it is healthy.
+fn group_finding(group: &GroupStatus, shards: ShardCounts) -> Option<Health> {
+    let name = if group.gid.is_some() { &group.gid.to_string() } else { "the shardmaster" };
+    let Health { level, text } = group.health();
+    Some(match level {
+        HealthLevel::Healthy => return None,
+        // The group has not taken its shards over yet, or has handed them all over.
+        HealthLevel::NotServing if group.gid.is_some() && shards.unserved == 0 => Health::new(
+            HealthLevel::Degraded,
+            format!("{name} has {text}, but other groups serve all shards"),
+        ),
+        HealthLevel::NotServing => Health::new(level, format!("{name} has {text}")),
+        HealthLevel::Degraded | HealthLevel::Alarm => {
+            Health::new(level, format!("in {name}, {text}"))
+        }
+    })
 }
 
 /// Returns whether a replica believes that it leads.
@@ -614,6 +714,7 @@ pub fn is_leader(status: &NodeStatus) -> bool {
     status.replica.consensus.role == Role::Leader
 }
 
+/// Counts the nodes that have replied.
 pub(crate) fn count_up(nodes: &Replies<NodeStatus>) -> usize {
     nodes.iter().filter(|(_, status)| status.is_ok()).count()
 }
@@ -621,7 +722,10 @@ pub(crate) fn count_up(nodes: &Replies<NodeStatus>) -> usize {
 /// Returns the leader of a group and the number of further failures it tolerates, or the reason it
 /// is unavailable.
 pub fn check_quorum(nodes: &Replies<NodeStatus>) -> Result<(&NodeStatus, usize), &'static str> {
-    let tolerated = count_up(nodes).checked_sub(nodes.len() / 2 + 1).ok_or("no majority")?;
-    let leader = nodes.iter().flat_map(|(_, status)| status).find(|status| is_leader(status));
-    Ok((leader.ok_or("no leader")?, tolerated))
+    let majority = nodes.len() / 2 + 1;
+    let tolerated = count_up(nodes).checked_sub(majority).ok_or("no majority")?;
+
+    let mut statuses = nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+    let leader = statuses.find(|status| is_leader(status)).ok_or("no leader")?;
+    Ok((leader, tolerated))
 }

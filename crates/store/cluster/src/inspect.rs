@@ -14,14 +14,15 @@ use futures_util::future::join_all;
 use net::{Addr, CallError, Identity, Network};
 use paxosrsm::{Codec, client::RetryingClient, message::NodeStatus};
 use protocol::{ClusterId, Gid, NodeId};
-use shardkv::{Query, QueryResult, ShardId};
+use shardkv::{Query, QueryResult, ShardId, ShardMap};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     Admin,
     connections::{Connections, addrs_of},
     health::{
-        self, GroupStatus, Health, Replies, Report, ShardCounts, ShardView, check_quorum, count_up,
+        self, GroupStatus, Inspection, Replies, Report, ShardCounts, ShardView, check_quorum,
+        count_up,
     },
     message::SLOW_CONNECT_TIMEOUT,
     registry::{FIRST_SET, GroupId},
@@ -57,11 +58,12 @@ pub async fn cluster(
     let registry = &view.registry;
     let identity = Identity::client_of(view.registry.cluster);
     let connections = Connections::new(network, &identity);
+    let master = addrs_of(registry, FIRST_SET);
+    let store = shardkv::Connections::with_identity(Arc::clone(network), identity, master, SEED);
+
     let inspect = |id: GroupId, query| {
         inspect_group(id.gid(), connections.group(registry, id), query, time_limit)
     };
-    let master = addrs_of(registry, FIRST_SET);
-    let store = shardkv::Connections::with_identity(Arc::clone(network), identity, master, SEED);
     let up: Vec<_> = registry.nodes.keys().copied().filter(|node| view.is_up(*node)).collect();
     let (sharded, (registry_group, _), (locks, _), remarks, unreached, oldest) = tokio::join!(
         inspect_sharded(&store, time_limit),
@@ -71,24 +73,37 @@ pub async fn cluster(
         connections.unreached(&view),
         connections.oldest_prepared(&view),
     );
-    let (sharded, counts, shards) = sharded;
-    let Health(store_level, _) = health::of_sharded(&sharded, counts);
-    let mut groups: BTreeMap<_, _> = sharded.into_iter().map(|it| (group_id(it.gid), it)).collect();
+    let store_level = health::of_sharded(&sharded.groups, sharded.counts).level;
+
     // The shardmaster does not know a group that has yet to join, and may be down.
+    let mut groups: BTreeMap<_, _> =
+        sharded.groups.into_iter().map(|group| (group_id(group.gid), group)).collect();
     let others =
         registry.sets.keys().map(|gid| group_id(*gid)).filter(|id| !groups.contains_key(id));
     let others = join_all(others.map(|id| inspect(id, Query::Overview.to_bytes()))).await;
-    groups.extend(others.into_iter().map(|(group, _)| (group_id(group.gid), group)));
-    groups.extend([(GroupId::Registry, registry_group), (GroupId::Locks, locks)]);
-    let stuck = health::stuck_transactions(&view, &shards.owners, &oldest);
-    let mut report = health::of_cluster(view, groups, counts, store_level, &unreached, stuck);
+    for (group, _) in others {
+        groups.insert(group_id(group.gid), group);
+    }
+    groups.insert(GroupId::Registry, registry_group);
+    groups.insert(GroupId::Locks, locks);
+
+    let stuck_transactions = health::stuck_transactions(&view, &sharded.shards.owners, &oldest);
+    let inspection = Inspection {
+        view,
+        groups,
+        shards: sharded.counts,
+        store_level,
+        unreached,
+        stuck_transactions,
+    };
+    let mut report = inspection.judge();
     report.findings.extend(remarks.concat());
-    Report { shards: Some(shards), ..report }
+    Report { shards: Some(sharded.shards), ..report }
 }
 
 /// Inspects a shardmaster and its groups.
 pub async fn sharded(store: &shardkv::Connections, time_limit: Duration) -> Report {
-    let (groups, counts, shards) = inspect_sharded(store, time_limit).await;
+    let ShardedStatus { groups, counts, shards } = inspect_sharded(store, time_limit).await;
     let report = Report::new(health::of_sharded(&groups, counts));
     let groups = groups.into_iter().map(|group| (Some(group_id(group.gid)), group)).collect();
     Report { groups, shards: Some(shards), ..report }
@@ -131,8 +146,10 @@ async fn inspect_group<M>(
 ) -> (GroupStatus, Option<Bytes>) {
     let connections = connections.untyped();
     let given = connections.servers().to_vec();
-    let mut group =
-        GroupStatus { can_read: true, ..survey(&connections, &given, time_limit).await };
+    let mut group = survey(&connections, &given, time_limit).await;
+
+    // The read is worth its time only if the group would count as serving after a success.
+    group.can_read = true;
     let mut result = None;
     if group.availability().is_serving() {
         let mut client = RetryingClient::new(connections.clone(), SEED);
@@ -152,64 +169,94 @@ async fn survey(
     given: &[NodeId],
     time_limit: Duration,
 ) -> GroupStatus {
-    let addrs: Vec<_> =
+    let given_addrs: Vec<_> =
         given.iter().filter_map(|node| Some((*node, connections.addr(*node)?))).collect();
-    let nodes = ask_replicas(connections, given, time_limit).await;
-    let mut group = GroupStatus::of_replies(nodes);
+    let mut group = GroupStatus::of_replies(ask_replicas(connections, given, time_limit).await);
+
+    // Each new reply may show a newer membership, with further members.
     for _ in 0..MAX_SURVEY_ROUNDS {
-        let Some(membership) = group.membership().cloned() else { break };
-        // A given address that works wins: the node may have moved without telling the group yet.
-        let unasked = membership.members().filter_map(|(node, member)| {
-            let addr = Addr::from(member.address.as_str());
-            let reply = group.nodes.iter().find(|(other, _)| *other == node);
-            let is_other_addr = connections.addr(node).as_ref() != Some(&addr);
-            reply.is_none_or(|(_, reply)| reply.is_err() && is_other_addr).then_some((node, addr))
-        });
-        let is_needed = count_up(&group.nodes) <= membership.voters.len() / 2;
-        let replies = join_all(unasked.map(|(node, addr)| async move {
-            connections.set_addr(node, addr);
-            (node, ask_node(time_limit, is_needed, || connections.status(node)).await)
-        }));
-        let replies = replies.await;
+        let replies = ask_other_members(connections, &group, time_limit).await;
         if replies.is_empty() {
             break;
         }
         group.nodes.retain(|(node, _)| replies.iter().all(|(other, _)| other != node));
         group.nodes.extend(replies);
     }
+
     if let Some(membership) = group.membership().cloned() {
         group.nodes.retain(|(node, reply)| reply.is_ok() || membership.member(*node).is_some());
     }
-    let asked_at = |(node, _): &(NodeId, _)| Some((*node, connections.addr(*node)?));
-    group.addrs = group.nodes.iter().filter_map(asked_at).collect();
+    group.nodes.sort_by_key(|(node, _)| *node);
+    group.addrs = group
+        .nodes
+        .iter()
+        .filter_map(|(node, _)| Some((*node, connections.addr(*node)?)))
+        .collect();
+
     // A node that is at neither address may be starting at the given one, so try that again next time.
-    for (node, addr) in addrs {
+    for (node, addr) in given_addrs {
         if group.nodes.iter().any(|(other, reply)| *other == node && reply.is_err()) {
             connections.set_addr(node, addr);
         }
     }
-    group.nodes.sort_by_key(|(node, _)| *node);
     group
+}
+
+/// Asks the members of `group` that have not been asked, or have not replied at another address than
+/// the membership has.
+async fn ask_other_members(
+    connections: &paxosrsm::client::Connections<()>,
+    group: &GroupStatus,
+    time_limit: Duration,
+) -> Replies<NodeStatus> {
+    let Some(membership) = group.membership() else { return Vec::new() };
+    let is_needed = count_up(&group.nodes) <= membership.voters.len() / 2;
+
+    let mut calls = Vec::new();
+    for (node, member) in membership.members() {
+        let addr = Addr::from(member.address.as_str());
+        // A given address that works wins: the node may have moved without telling the group yet.
+        let should_ask = match group.nodes.iter().find(|(other, _)| *other == node) {
+            None => true,
+            Some((_, Ok(_))) => false,
+            Some((_, Err(_))) => connections.addr(node).as_ref() != Some(&addr),
+        };
+        if should_ask {
+            calls.push(async move {
+                connections.set_addr(node, addr);
+                (node, ask_node(time_limit, is_needed, || connections.status(node)).await)
+            });
+        }
+    }
+    join_all(calls).await
+}
+
+/// What was observed of a shardmaster and its groups.
+struct ShardedStatus {
+    /// The shardmaster, and then the groups.
+    groups: Vec<GroupStatus>,
+    counts: ShardCounts,
+    shards: ShardView,
 }
 
 /// Inspects a sharded store. Every migration leaves a shard unserved briefly, so the inspection is
 /// repeated until each shard was seen to be served, or until [`HANDOVER_TIMEOUT`].
-async fn inspect_sharded(
-    store: &shardkv::Connections,
-    time_limit: Duration,
-) -> (Vec<GroupStatus>, ShardCounts, ShardView) {
+async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> ShardedStatus {
     let mut served = BTreeSet::new();
-    let (mut groups, mut counts, mut shards) = inspect_groups(store, &mut served, time_limit).await;
+    let mut status = inspect_groups(store, &mut served, time_limit).await;
+
     let deadline = Instant::now() + time_limit.min(HANDOVER_TIMEOUT);
-    while counts.unserved > 0 && health::of_sharded(&groups, counts).is_serving() {
+    while status.counts.unserved > 0
+        && health::of_sharded(&status.groups, status.counts).is_serving()
+    {
         if Instant::now() >= deadline {
-            counts.stuck = counts.unserved;
+            status.counts.stuck = status.counts.unserved;
             break;
         }
         sleep(WAIT_INTERVAL).await;
-        (groups, counts, shards) = inspect_groups(store, &mut served, time_limit).await;
+        status = inspect_groups(store, &mut served, time_limit).await;
     }
-    (groups, counts, shards)
+    status
 }
 
 /// Inspects the shardmaster and each group once, and adds the shards that they serve to `served`.
@@ -217,10 +264,17 @@ async fn inspect_groups(
     store: &shardkv::Connections,
     served: &mut BTreeSet<ShardId>,
     time_limit: Duration,
-) -> (Vec<GroupStatus>, ShardCounts, ShardView) {
+) -> ShardedStatus {
     let query = shardmaster::Query::Overview.to_bytes();
     let (master, result) =
         inspect_group(Gid::NONE, store.master().clone(), query, time_limit).await;
+    let mut status = ShardedStatus {
+        groups: vec![master],
+        counts: ShardCounts::default(),
+        shards: ShardView::default(),
+    };
+
+    // A replica of a shardmaster that serves no reads may still know where the groups are.
     let overview = match result.as_ref().and_then(Codec::decode) {
         Some(shardmaster::QueryResult::Overview(overview)) => Some(overview),
         _ => None,
@@ -229,54 +283,76 @@ async fn inspect_groups(
         Some(overview) => Some(overview.map.clone()),
         None => shardmaster::Client::new(store.master().clone(), SEED).newest_known_map().await,
     };
-    let mut groups = vec![master];
-    let mut counts = ShardCounts::default();
-    let mut shards = ShardView::default();
-    if let Some(map) = &map {
-        shards.owners = map.assignments.iter().map(|assignment| assignment.gid).collect();
-        shards.moving = overview.iter().flat_map(moving_shards).collect();
-        counts.moving = overview.is_some().then_some(shards.moving.len());
-        let draining = overview.iter().flat_map(|overview| overview.draining_groups());
-        let query = Query::Overview.to_bytes();
-        let inspect = |gid| inspect_group(gid, store.group(gid, map), query.clone(), time_limit);
-        for (group, result) in
-            join_all(map.groups.keys().copied().chain(draining).map(inspect)).await
-        {
-            let gid = group.gid;
-            let is_full = group.has_full_node();
-            groups.push(group);
-            if let Some(QueryResult::Overview(own)) = result.as_ref().and_then(Codec::decode) {
-                let serving: BTreeSet<_> = own.serving.iter().map(|(shard, _)| *shard).collect();
-                for shard in map.shards_of(gid).filter(|it| is_full && !serving.contains(it)) {
-                    counts.without_space += 1;
-                    counts.example_without_space.get_or_insert(shard);
-                }
-                shards.keys.insert(gid, own.serving.iter().map(|(_, keys)| keys).sum());
-                shards
-                    .moving
-                    .retain(|shard, _| map.owner(*shard) != gid || !serving.contains(shard));
-                served.extend(serving);
-                // The group once reported its join as installed, but no longer knows of the join.
-                if let (Some(overview), Some(info)) = (&overview, map.groups.get(&gid))
-                    && overview.installed.get(&gid) >= Some(&info.joined_at)
-                    && own.config < info.joined_at
-                {
-                    counts.lost += map.shards_of(gid).count();
-                }
+    let Some(map) = &map else { return status };
+
+    status.shards.owners = map.assignments.iter().map(|assignment| assignment.gid).collect();
+    if let Some(overview) = &overview {
+        status.shards.moving = moving_shards(overview);
+        status.counts.moving = Some(status.shards.moving.len());
+    }
+
+    let draining = overview.iter().flat_map(|overview| overview.draining_groups());
+    let gids = map.groups.keys().copied().chain(draining);
+    let query = Query::Overview.to_bytes();
+    let inspect = |gid| inspect_group(gid, store.group(gid, map), query.clone(), time_limit);
+    for (group, result) in join_all(gids.map(inspect)).await {
+        if let Some(QueryResult::Overview(own)) = result.as_ref().and_then(Codec::decode) {
+            served.extend(own.serving.iter().map(|(shard, _)| *shard));
+            status.count_shards(map, &group, &own);
+            if overview.as_ref().is_some_and(|overview| has_lost_data(overview, group.gid, &own)) {
+                status.counts.lost += map.shards_of(group.gid).count();
             }
         }
-        counts.unassigned = map.shards_of(Gid::NONE).count();
-        counts.unserved = map.shards().filter(|(shard, _)| !served.contains(shard)).count();
+        status.groups.push(group);
     }
-    (groups, counts, shards)
+
+    status.counts.unassigned = map.shards_of(Gid::NONE).count();
+    status.counts.unserved = map.shards().filter(|(shard, _)| !served.contains(shard)).count();
+    status
+}
+
+impl ShardedStatus {
+    /// Notes what `group` has said of its shards in `own`.
+    fn count_shards(&mut self, map: &ShardMap, group: &GroupStatus, own: &shardkv::GroupOverview) {
+        self.shards.keys.insert(group.gid, own.serving.iter().map(|(_, keys)| keys).sum());
+
+        let serving: BTreeSet<_> = own.serving.iter().map(|(shard, _)| *shard).collect();
+        let is_full = group.has_full_node();
+        for shard in map.shards_of(group.gid) {
+            if serving.contains(&shard) {
+                // The shard has arrived, although the shardmaster may not know that yet.
+                self.shards.moving.remove(&shard);
+            } else if is_full {
+                self.counts.without_space += 1;
+                self.counts.example_without_space.get_or_insert(shard);
+            }
+        }
+    }
+}
+
+/// Returns whether the group `gid` once reported its join as installed, but in `own` no longer knows
+/// of the join.
+fn has_lost_data(master: &shardmaster::Overview, gid: Gid, own: &shardkv::GroupOverview) -> bool {
+    let Some(info) = master.map.groups.get(&gid) else { return false };
+    has_installed(master, gid, info.joined_at) && own.config < info.joined_at
+}
+
+/// Returns whether the group `gid` has told the shardmaster that it has installed `config`.
+fn has_installed(master: &shardmaster::Overview, gid: Gid, config: shardkv::ConfigNum) -> bool {
+    master.installed.get(&gid).is_some_and(|installed| *installed >= config)
 }
 
 /// Returns the shards whose new owner has not installed the configuration that assigned them, each
 /// with its previous owner.
-fn moving_shards(overview: &shardmaster::Overview) -> Vec<(ShardId, Gid)> {
-    let moved = overview.map.shards().filter(|(_, it)| it.previous_owner.is_some());
-    let moving = moved.filter(|(_, it)| overview.installed.get(&it.gid) < Some(&it.since));
-    moving.map(|(shard, it)| (shard, it.previous_owner)).collect()
+fn moving_shards(master: &shardmaster::Overview) -> BTreeMap<ShardId, Gid> {
+    let mut moving = BTreeMap::new();
+    for (shard, assignment) in master.map.shards() {
+        let has_moved = assignment.previous_owner.is_some();
+        if has_moved && !has_installed(master, assignment.gid, assignment.since) {
+            moving.insert(shard, assignment.previous_owner);
+        }
+    }
+    moving
 }
 
 /// Calls a node. If the verdict depends on it (`is_needed`), waits up to six seconds
@@ -299,6 +375,7 @@ pub async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
             }
         }
     };
+
     let reply = timeout(time_limit, attempts).await.map_err(|_| "no reply in time")?;
     reply.map_err(|error| error.to_string())
 }
@@ -311,18 +388,23 @@ pub async fn replica_statuses<M>(
     ask_replicas(group, group.servers(), time_limit).await
 }
 
+/// Asks `nodes` for their status. Unless a majority replies, asks again and waits for slow connections.
 async fn ask_replicas<M>(
     group: &paxosrsm::client::Connections<M>,
     nodes: &[NodeId],
     time_limit: Duration,
 ) -> Replies<NodeStatus> {
-    let ask_all = |is_needed| {
-        join_all(nodes.iter().map(move |&node| async move {
+    let mut is_needed = false;
+    loop {
+        let ask = |&node: &NodeId| async move {
             (node, ask_node(time_limit, is_needed, || group.status(node)).await)
-        }))
-    };
-    let nodes = ask_all(false).await;
-    if count_up(&nodes) > nodes.len() / 2 { nodes } else { ask_all(true).await }
+        };
+        let replies = join_all(nodes.iter().map(ask)).await;
+        if is_needed || count_up(&replies) > replies.len() / 2 {
+            return replies;
+        }
+        is_needed = true;
+    }
 }
 
 /// Asks a group for its configuration and the shards that it serves.
@@ -331,7 +413,8 @@ pub async fn group_overview(
     timeout: Duration,
 ) -> Option<shardkv::GroupOverview> {
     let mut client = RetryingClient::new(group, SEED);
-    match QueryResult::decode(&client.query(Query::Overview.to_bytes(), timeout).await.ok()?)? {
+    let result = client.query(Query::Overview.to_bytes(), timeout).await.ok()?;
+    match QueryResult::decode(&result)? {
         QueryResult::Overview(overview) => Some(overview),
         _ => None,
     }

@@ -149,6 +149,15 @@ impl Overview {
         GroupId::of_set(gid).map(|group| Some(&*self.leader(group)?.membership)).collect()
     }
 
+    /// Returns whether each group of a set has a leader, and a membership that meets `condition`.
+    pub(crate) fn holds_in_each_group(
+        &self,
+        gid: Gid,
+        condition: impl Fn(&Membership) -> bool,
+    ) -> bool {
+        self.memberships(gid).is_some_and(|memberships| memberships.into_iter().all(condition))
+    }
+
     /// Iterates over the spares that answer.
     pub fn spares(&self) -> impl Iterator<Item = NodeId> {
         let nodes = self.registry.nodes.keys().copied();
@@ -158,39 +167,41 @@ impl Overview {
     /// Returns the spare that runs on the machine of `node`, which has therefore lost its disk.
     #[must_use]
     pub fn spare_in_place_of(&self, node: NodeId) -> Option<NodeId> {
+        if !self.emptied.contains(&node) {
+            return None;
+        }
         let mut others = self.registry.sharing_address(node);
-        let spare = others.find(|other| self.registry.is_spare(*other) && self.is_up(*other));
-        spare.filter(|_| self.emptied.contains(&node))
+        others.find(|other| self.registry.is_spare(*other) && self.is_up(*other))
     }
 
     /// Returns the room that `node` has for the data of a group, including the data that it holds now.
     #[must_use]
     pub fn room(&self, node: NodeId) -> Room {
-        let room = self.rooms.get(&node).copied().unwrap_or(Room::UNLIMITED);
-        let group = self.registry.set_of(node).map(GroupId::Shards);
-        let Some(replica) = group.and_then(|group| self.replica(group, node)) else { return room };
-        Room {
-            disk_bytes: replica.available_bytes.saturating_add(disk_bytes_for(replica.bytes)),
-            ..room
+        let mut room = self.rooms.get(&node).copied().unwrap_or(Room::UNLIMITED);
+        if let Some(gid) = self.registry.set_of(node)
+            && let Some(replica) = self.replica(GroupId::Shards(gid), node)
+        {
+            room.disk_bytes = replica.available_bytes.saturating_add(disk_bytes_for(replica.bytes));
         }
+        room
     }
 
     /// Returns the room that a node needs for the data of a set. A node with the limits of the present ones
     /// has that room, even if their data is far beyond these limits.
     #[must_use]
     pub fn needed_room(&self, gid: Gid) -> Room {
-        let of_replica = |node| {
-            let replica = self.replica(GroupId::Shards(gid), node)?;
-            let memory_bytes = replica.memory.map(|it| it.data_bytes);
+        let mut most = Room::default();
+        for node in self.registry.nodes_of(gid) {
+            let Some(replica) = self.replica(GroupId::Shards(gid), node) else { continue };
+            let memory_bytes = replica.memory.map_or(replica.bytes, |memory| memory.data_bytes);
             // The size of the state counts each overwrite since the latest snapshot, and the memory does not.
-            let bytes = replica.bytes.min(memory_bytes.unwrap_or(u64::MAX));
-            let memory_bytes = memory_bytes.unwrap_or(bytes);
-            let disk_bytes = disk_bytes_for(bytes);
-            let needed = Room { memory_bytes, quota_bytes: bytes, disk_bytes };
-            Some(needed.zip_with(self.room(node).with_tolerance(), u64::min))
-        };
-        let replicas = self.registry.nodes_of(gid).filter_map(of_replica);
-        replicas.fold(Room::default(), |most, needed| most.zip_with(needed, u64::max))
+            let bytes = replica.bytes.min(memory_bytes);
+            let used = Room { memory_bytes, quota_bytes: bytes, disk_bytes: disk_bytes_for(bytes) };
+
+            let needed = used.zip_with(self.room(node).with_tolerance(), u64::min);
+            most = most.zip_with(needed, u64::max);
+        }
+        most
     }
 
     /// Returns what `node` clearly lacks to hold the data of a set.
@@ -238,7 +249,9 @@ impl Contacts {
     /// Counts the downtime of `node` anew, because its set has no majority. After a long outage of a whole
     /// set, its last node to start would otherwise be replaced at once.
     pub fn excuse(&mut self, node: NodeId) {
-        self.nodes.entry(node).and_modify(|it| it.downtime = it.downtime.min(MAX_SILENCE));
+        if let Some(history) = self.nodes.get_mut(&node) {
+            history.downtime = history.downtime.min(MAX_SILENCE);
+        }
     }
 
     /// Notes what each node has done in the round that ends `now`.
@@ -248,31 +261,43 @@ impl Contacts {
         round: &BTreeMap<NodeId, Activity>,
     ) -> BTreeMap<NodeId, Contact> {
         self.nodes.retain(|node, _| round.contains_key(node));
+        // The first round of a leader counts for no time.
         let elapsed = now.since(self.updated_at.replace(now).unwrap_or(now)).min(MAX_ROUND);
-        let contact = |(&node, &activity): (&NodeId, &Activity)| {
-            let History { up_since, downtime } = self.nodes.entry(node).or_default();
-            *downtime = match activity {
-                Activity::Failing => (*downtime + elapsed).min(self.limit),
-                Activity::CatchingUp => *downtime,
+
+        let mut contacts = BTreeMap::new();
+        for (&node, &activity) in round {
+            let history = self.nodes.entry(node).or_default();
+            history.downtime = match activity {
+                Activity::Failing => (history.downtime + elapsed).min(self.limit),
+                Activity::CatchingUp => history.downtime,
                 // A node in a crash loop works now and then, so that must not clear its downtime.
-                Activity::Current => downtime.saturating_sub(elapsed / 2),
+                Activity::Current => history.downtime.saturating_sub(elapsed / 2),
             };
-            *up_since = match activity {
-                Activity::Failing => up_since.filter(|_| *downtime < MAX_SILENCE),
-                _ => up_since.or(Some(now)),
+
+            // A node that fails for a moment still counts as up.
+            if activity != Activity::Failing {
+                history.up_since.get_or_insert(now);
+            } else if history.downtime >= MAX_SILENCE {
+                history.up_since = None;
+            }
+
+            let contact = match history.up_since {
+                Some(since) => Contact::Up(now.since(since)),
+                None => Contact::Down(history.downtime),
             };
-            (node, up_since.map_or(Contact::Down(*downtime), |at| Contact::Up(now.since(at))))
-        };
-        round.iter().map(contact).collect()
+            contacts.insert(node, contact);
+        }
+        contacts
     }
 }
 
 /// Formats ascending numbers of shards as in `0-2,5`.
 pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
-    let numbers = Vec::from_iter(numbers);
-    let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+    let numbers: Vec<_> = numbers.into_iter().collect();
+    let runs = numbers.chunk_by(|number, next| number + 1 == *next);
+    let ranges = runs.map(|run| match run {
         [first, .., last] => format!("{first}-{last}"),
         _ => run[0].to_string(),
     });
-    Vec::from_iter(ranges).join(",")
+    ranges.collect::<Vec<_>>().join(",")
 }

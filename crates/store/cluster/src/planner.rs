@@ -20,7 +20,7 @@ use paxos::MembershipChange;
 use protocol::{Gid, NodeId};
 use shardmaster::{ConfigNum, JoiningGroup};
 
-pub use findings::{Finding, Severity, findings};
+pub use findings::{Finding, Notice, Severity, findings};
 pub use removal::{RemovalRefusal, plan_cancellation, plan_removal};
 
 use crate::{
@@ -59,36 +59,61 @@ pub enum Step {
 /// for the shardmaster, and one for the members of each group.
 #[must_use]
 pub fn plan(view: &Overview) -> Vec<Step> {
-    let sets = || view.registry.sets.keys().copied();
-    // Of the sets with a majority, that with the fewest working nodes is the first to get a spare.
-    let repair = |phase| {
-        let sets = sets().filter(|gid| view.registry.sets[gid].phase == phase);
-        let mut sets: Vec<_> = sets.filter(|gid| needs_repair(view, *gid)).collect();
-        let working = |gid| view.registry.nodes_of(gid).filter(|node| view.is_up(*node)).count();
-        sets.sort_by_key(|gid| (view.memberships(*gid).is_none(), working(*gid)));
-        [displace, fill, replace]
-            .iter()
-            .find_map(|rule| sets.iter().find_map(|gid| rule(view, *gid)))
-    };
-    let change = sets()
-        .find_map(|gid| next_phase(view, gid))
+    let mut steps = Vec::new();
+    if let Some(change) = next_registry_change(view) {
+        steps.push(Step::Registry(Command(view.registry.version, change)));
+    }
+
+    let sets = view.registry.sets.keys().copied();
+    if let Some(step) = sets.clone().find_map(|gid| join_or_leave(view, gid)) {
+        steps.push(step);
+    }
+
+    for group in sets.flat_map(GroupId::of_set) {
+        if let Some(leader) = view.leader(group)
+            && let Some(change) = members::next_change(view, group, leader)
+        {
+            let expected = leader.membership.number;
+            steps.push(Step::Members { group, leader: leader.node, expected, change });
+        }
+    }
+    steps
+}
+
+/// Returns the change of the first rule that applies. A new set comes last, so that it gets only
+/// the spares that no repair needs.
+fn next_registry_change(view: &Overview) -> Option<Change> {
+    let mut sets = view.registry.sets.keys();
+    sets.find_map(|gid| next_phase(view, *gid))
         .or_else(|| take_back(view))
         .or_else(|| retire(view))
-        .or_else(|| [Phase::Serving, Phase::Founding, Phase::Draining].into_iter().find_map(repair))
-        .or_else(|| form(view));
-    let registry = change.map(|change| Step::Registry(Command(view.registry.version, change)));
-    let shardmaster = sets().find_map(|gid| join_or_leave(view, gid));
-    let members = sets().flat_map(GroupId::of_set).filter_map(|group| {
-        let leader = view.leader(group)?;
-        let change = members::next_change(view, group, leader)?;
-        Some(Step::Members {
-            group,
-            leader: leader.node,
-            expected: leader.membership.number,
-            change,
-        })
+        .or_else(|| repair(view, Phase::Serving))
+        .or_else(|| repair(view, Phase::Founding))
+        .or_else(|| repair(view, Phase::Draining))
+        .or_else(|| form(view))
+}
+
+/// Returns the next change that repairs one of the sets in `phase`.
+fn repair(view: &Overview, phase: Phase) -> Option<Change> {
+    let registry = &view.registry;
+    let mut sets: Vec<_> = registry.sets.keys().copied().collect();
+    sets.retain(|gid| registry.sets[gid].phase == phase && needs_repair(view, *gid));
+
+    // Of the sets with a majority, that with the fewest working nodes is the first to get a spare.
+    sets.sort_by_key(|&gid| {
+        let lacks_leader = view.memberships(gid).is_none();
+        let working_nodes = registry.nodes_of(gid).filter(|node| view.is_up(*node)).count();
+        (lacks_leader, working_nodes)
     });
-    registry.into_iter().chain(shardmaster).chain(members).collect()
+
+    for rule in [displace, fill, replace] {
+        for &gid in &sets {
+            if let Some(change) = rule(view, gid) {
+                return Some(change);
+            }
+        }
+    }
+    None
 }
 
 /// Returns whether a set has keys, or is the first. Any other is dissolved instead of repaired.
@@ -96,16 +121,17 @@ fn needs_repair(view: &Overview, gid: Gid) -> bool {
     match view.registry.sets[&gid].phase {
         Phase::Founding => gid == FIRST_SET,
         Phase::Serving => true,
-        Phase::Draining => {
-            view.shards.as_ref().is_some_and(|it| it.has_keys(gid) && !it.lost.contains(&gid))
-        }
+        Phase::Draining => view
+            .shards
+            .as_ref()
+            .is_some_and(|shards| shards.has_keys(gid) && !shards.lost.contains(&gid)),
     }
 }
 
 /// Lets a node leave that its group has removed by itself, in a recovery from one survivor.
 fn displace(view: &Overview, gid: Gid) -> Option<Change> {
     let memberships = view.memberships(gid)?;
-    let is_removed = |node: &NodeId| memberships.iter().any(|it| it.is_retired(*node));
+    let is_removed = |node: &NodeId| memberships.iter().any(|members| members.is_retired(*node));
     view.registry.staying(gid).find(is_removed).map(Change::Displace)
 }
 
@@ -117,55 +143,82 @@ fn fill(view: &Overview, gid: Gid) -> Option<Change> {
     if !has_room || registry.missing_founders() > 0 {
         return None;
     }
+
     let spare = fitting_spare(view, gid, None)?;
-    (uptime(view, spare) >= delay_for_zones(view, gid, spare)).then_some(Change::Assign(spare, gid))
+    let has_waited = uptime(view, spare) >= delay_for_zones(view, gid, spare);
+    has_waited.then_some(Change::Assign(spare, gid))
 }
 
 /// Returns how long a set waits for a better node than `spare`. The first nodes to register may share a
 /// zone, and a replica never moves by itself. A repair does not wait.
 fn delay_for_zones(view: &Overview, gid: Gid, spare: NodeId) -> Duration {
     let registry = &view.registry;
-    let is_repair =
-        !registry.retired.is_empty() || registry.nodes_of(gid).any(|it| !registry.is_staying(it));
-    match count_in_zone(view, registry.staying(gid), spare) {
-        _ if is_repair || !registry.has_zones() => Duration::ZERO,
-        0 => NEW_ZONE_AFTER,
-        _ => FORM_AFTER,
+    let is_repair = !registry.retired.is_empty()
+        || registry.nodes_of(gid).any(|node| !registry.is_staying(node));
+    if is_repair || !registry.has_zones() {
+        Duration::ZERO
+    } else if count_in_zone(view, registry.staying(gid), spare) == 0 {
+        NEW_ZONE_AFTER
+    } else {
+        FORM_AFTER
     }
 }
 
 /// Lets a node leave that has lost its disk or has been down for too long, if a spare can take its place.
 /// Without a spare, or without a majority that could make the change, it stays, since it may return.
 fn replace(view: &Overview, gid: Gid) -> Option<Change> {
-    view.memberships(gid)?;
-    view.registry.staying(gid).find_map(|node| {
-        let Contact::Down(time) = view.contact(node) else { return None };
-        let spare = choose_spare(view, gid, Some(node)).filter(|_| time >= view.down_after);
-        let successor = view.spare_in_place_of(node).or(spare)?;
-        Some(Change::Leave { node, successor: Some(successor), drain: None })
-    })
+    let has_leaders = view.memberships(gid).is_some();
+    if !has_leaders {
+        return None;
+    }
+
+    for node in view.registry.staying(gid) {
+        let Contact::Down(downtime) = view.contact(node) else { continue };
+        // A spare on the node's own machine shows that the disk is gone, so waiting cannot help.
+        let mut successor = view.spare_in_place_of(node);
+        if successor.is_none() && downtime >= view.down_after {
+            successor = choose_spare(view, gid, Some(node));
+        }
+        if successor.is_some() {
+            return Some(Change::Leave { node, successor, drain: None });
+        }
+    }
+    None
 }
 
 /// Handles a machine that has run with an empty directory, and then has got its own back. The node of
 /// the empty directory leaves, unless it has already replaced the other.
 fn take_back(view: &Overview) -> Option<Change> {
     let registry = &view.registry;
-    let mut down =
-        registry.nodes.keys().copied().filter(|it| registry.is_staying(*it) && !view.is_up(*it));
-    down.find_map(|gone| {
-        let node = registry.sharing_address(gone).find(|other| view.is_up(*other))?;
-        let Some(gid) = registry.set_of(gone) else {
-            // A spare that has just registered is not up yet.
-            let is_gone = matches!(view.contact(gone), Contact::Down(time) if time >= MAX_SILENCE);
-            return is_gone.then_some(Change::Leave { node: gone, successor: None, drain: None });
+    for &gone in registry.nodes.keys() {
+        if !registry.is_staying(gone) || view.is_up(gone) {
+            continue;
+        }
+        let Some(back) = registry.sharing_address(gone).find(|other| view.is_up(*other)) else {
+            continue;
         };
-        let can_stay = !registry.is_staying(node)
-            && registry.set_of(node) == Some(gid)
-            && view
-                .memberships(gid)?
-                .iter()
-                .all(|it| it.member(node).is_some() && !it.is_voter(gone));
-        can_stay.then_some(Change::Stay { node, successor: Some(gone), resume: None })
+
+        match registry.set_of(gone) {
+            // A spare that has just registered is not up yet, so only a longer silence counts.
+            None if matches!(view.contact(gone), Contact::Down(time) if time >= MAX_SILENCE) => {
+                return Some(Change::Leave { node: gone, successor: None, drain: None });
+            }
+            Some(gid) if can_stay(view, gid, back, gone) => {
+                return Some(Change::Stay { node: back, successor: Some(gone), resume: None });
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Returns whether `node` is leaving the set `gid`, but `successor` has replaced it in no group yet.
+fn can_stay(view: &Overview, gid: Gid, node: NodeId, successor: NodeId) -> bool {
+    if view.registry.is_staying(node) || view.registry.set_of(node) != Some(gid) {
+        return false;
+    }
+    view.holds_in_each_group(gid, |members| {
+        members.member(node).is_some() && !members.is_voter(successor)
     })
 }
 
@@ -174,12 +227,13 @@ fn take_back(view: &Overview) -> Option<Change> {
 /// A spare that is too small for the set's data comes last.
 fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
     let others = view.registry.staying(gid).filter(|node| Some(*node) != leaving);
-    let spares = Vec::from_iter(free_spares(view, leaving));
-    let rank = |spare: &NodeId| {
-        let supply = count_in_zone(view, spares.iter().copied(), *spare);
-        (count_in_zone(view, others.clone(), *spare), Reverse((supply, uptime(view, *spare))))
-    };
-    spares.iter().copied().min_by_key(|it| (view.shortage(*it, gid).is_some(), rank(it)))
+    let spares: Vec<_> = free_spares(view, leaving).collect();
+    spares.iter().copied().min_by_key(|&spare| {
+        let is_too_small = view.shortage(spare, gid).is_some();
+        let nodes_in_zone = count_in_zone(view, others.clone(), spare);
+        let spares_in_zone = count_in_zone(view, spares.iter().copied(), spare);
+        (is_too_small, nodes_in_zone, Reverse(spares_in_zone), Reverse(uptime(view, spare)))
+    })
 }
 
 /// Like [`choose_spare`], but never returns a spare that is too small. Only the repair of a dead node takes
@@ -199,68 +253,85 @@ fn free_spares(view: &Overview, leaving: Option<NodeId>) -> impl Iterator<Item =
 
 /// Returns how long a node has been up. One that fails whenever it is given a replica has the least.
 fn uptime(view: &Overview, node: NodeId) -> Duration {
-    if let Contact::Up(time) = view.contact(node) { time } else { Duration::ZERO }
+    match view.contact(node) {
+        Contact::Up(time) => time,
+        Contact::Down(_) => Duration::ZERO,
+    }
 }
 
 /// Counts the `nodes` that may be in the zone of `like`. A node without a zone may be in any.
 fn count_in_zone(view: &Overview, nodes: impl Iterator<Item = NodeId>, like: NodeId) -> usize {
     let zone = view.registry.zone(like);
-    nodes.filter(|node| zone.is_empty() || [zone, ""].contains(&view.registry.zone(*node))).count()
+    let zones = nodes.map(|node| view.registry.zone(node));
+    zones.filter(|other| zone.is_empty() || other.is_empty() || *other == zone).count()
 }
 
 /// Retires a leaving node once none of its groups needs it.
 fn retire(view: &Overview) -> Option<Change> {
-    let is_unneeded = |node: NodeId| {
-        let Some(gid) = view.registry.set_of(node) else { return true };
-        let is_removed =
-            |all: Vec<&paxos::Membership>| all.iter().all(|it| it.member(node).is_none());
-        // A removed replica stops by itself, once a majority of the new voters has saved the change.
-        let is_running = |group| view.has_data(group, node);
-        view.memberships(gid).is_some_and(is_removed) && !GroupId::of_set(gid).any(is_running)
-    };
-    let mut nodes = view.registry.nodes.iter();
-    nodes
-        .find(|(node, entry)| entry.is_leaving && is_unneeded(**node))
-        .map(|(node, _)| Change::Retire(*node))
+    for (&node, entry) in &view.registry.nodes {
+        if entry.is_leaving && is_unneeded(view, node) {
+            return Some(Change::Retire(node));
+        }
+    }
+    None
+}
+
+/// Returns whether each group of its set has removed `node`, and the node's replicas have stopped.
+fn is_unneeded(view: &Overview, node: NodeId) -> bool {
+    let Some(gid) = view.registry.set_of(node) else { return true };
+    let is_removed = view.holds_in_each_group(gid, |members| members.member(node).is_none());
+    // A removed replica stops by itself, once a majority of the new voters has saved the change.
+    let is_running = GroupId::of_set(gid).any(|group| view.has_data(group, node));
+    is_removed && !is_running
 }
 
 /// Makes a new set of spares, keeping one back for each node that may need a successor.
 fn form(view: &Overview) -> Option<Change> {
     let registry = &view.registry;
-    let mut spares = BTreeSet::from_iter(free_spares(view, None));
-    let has_waited = |spare: &NodeId| uptime(view, *spare) >= FORM_AFTER;
     let needed = room::for_new_set(view);
-    spares.retain(|spare| view.room(*spare).shortage(needed).is_none());
+    let spares: BTreeSet<_> = free_spares(view, None)
+        .filter(|spare| view.room(*spare).shortage(needed).is_none())
+        .collect();
+
+    let has_waited = |spare: &NodeId| uptime(view, *spare) >= FORM_AFTER;
+    let ready_spares = spares.iter().copied().filter(has_waited).count();
     let in_sets = registry.sets.keys().flat_map(|gid| registry.staying(*gid));
-    let down = in_sets.filter(|node| !view.is_up(*node)).count();
-    let is_settled = registry.sets.values().all(|set| set.phase != Phase::Founding);
-    if !is_settled || spares.iter().copied().filter(has_waited).count() < registry.replicas + down {
+    let kept_back = in_sets.filter(|node| !view.is_up(*node)).count();
+    let is_founding_another = registry.sets.values().any(|set| set.phase == Phase::Founding);
+    if is_founding_another || ready_spares < registry.replicas + kept_back {
         return None;
     }
-    let mut nodes = BTreeSet::new();
-    while nodes.len() < registry.replicas {
-        // Drawing on the largest zones leaves the best choice for later sets.
-        let rank = |spare: &NodeId| {
-            let count =
-                |nodes: &BTreeSet<NodeId>| count_in_zone(view, nodes.iter().copied(), *spare);
-            let has_no_zone = registry.zone(*spare).is_empty();
-            (has_no_zone, count(&nodes), Reverse((count(&spares), uptime(view, *spare))))
-        };
-        let best = spares.iter().copied().min_by_key(rank)?;
-        spares.remove(&best);
-        nodes.insert(best);
-    }
+
     // The spares that have waited first may all be in one zone, so the choice includes the others.
+    let nodes = choose_new_set(view, spares)?;
     nodes.iter().all(has_waited).then_some(Change::Form(nodes))
+}
+
+/// Returns the nodes of a complete set, which are spread over as many zones as `spares` allow.
+fn choose_new_set(view: &Overview, mut spares: BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
+    let mut chosen = BTreeSet::new();
+    while chosen.len() < view.registry.replicas {
+        let best = spares.iter().copied().min_by_key(|&spare| {
+            let has_no_zone = view.registry.zone(spare).is_empty();
+            let chosen_in_zone = count_in_zone(view, chosen.iter().copied(), spare);
+            // Drawing on the largest zones leaves the best choice for later sets.
+            let spares_in_zone = count_in_zone(view, spares.iter().copied(), spare);
+            (has_no_zone, chosen_in_zone, Reverse(spares_in_zone), Reverse(uptime(view, spare)))
+        })?;
+        spares.remove(&best);
+        chosen.insert(best);
+    }
+    Some(chosen)
 }
 
 /// Moves a set on to its next phase, once the present one is over.
 fn next_phase(view: &Overview, gid: Gid) -> Option<Change> {
     let registry = &view.registry;
     match registry.sets[&gid].phase {
+        // A cluster may be founded by fewer nodes than a complete set has.
         Phase::Founding if gid == FIRST_SET => {
-            has_voters(view, gid, registry.founders.min(registry.replicas))
-                .then_some(Change::Admit(gid))
+            let nodes = registry.founders.min(registry.replicas);
+            has_voters(view, gid, nodes).then_some(Change::Admit(gid))
         }
         Phase::Founding if should_abandon(view, gid) => Some(Change::Drain(gid)),
         Phase::Founding => {
@@ -273,8 +344,12 @@ fn next_phase(view: &Overview, gid: Gid) -> Option<Change> {
         }
         Phase::Draining => {
             let shards = view.shards.as_ref()?;
-            let change = shards.lost.contains(&gid).then(|| give_up_node(view, gid)).flatten();
-            change.or((!shards.has_keys(gid)).then_some(Change::Drop(gid)))
+            if shards.lost.contains(&gid)
+                && let Some(change) = give_up_node(view, gid)
+            {
+                return Some(change);
+            }
+            if shards.has_keys(gid) { None } else { Some(Change::Drop(gid)) }
         }
     }
 }
@@ -283,13 +358,16 @@ fn next_phase(view: &Overview, gid: Gid) -> Option<Change> {
 /// from the same nodes would use up a group id for each failed start of one of them.
 fn should_abandon(view: &Overview, gid: Gid) -> bool {
     let registry = &view.registry;
+    if registry.staying(gid).count() < registry.replicas {
+        return true;
+    }
+
     let is_short = |gid: &Gid| {
         registry.staying(*gid).filter(|node| view.is_up(*node)).count() < registry.replicas
     };
     let has_other_use = view.spares().next().is_some()
         || registry.sets.keys().any(|other| *other != gid && is_short(other));
-    registry.staying(gid).count() < registry.replicas
-        || missing_founder(view, gid).is_some() && has_other_use
+    missing_founder(view, gid).is_some() && has_other_use
 }
 
 /// Returns a node for which a new set has waited so long that it is not merely creating its replica.
@@ -303,8 +381,9 @@ fn missing_founder(view: &Overview, gid: Gid) -> Option<NodeId> {
 /// Retires the nodes that may have data of a lost group. They keep their files, which a drop of the
 /// group would delete.
 fn give_up_node(view: &Overview, gid: Gid) -> Option<Change> {
-    let is_empty =
-        |node| view.replica(GroupId::Shards(gid), node).is_some_and(|it| it.membership.is_none());
+    let is_empty = |node| {
+        view.replica(GroupId::Shards(gid), node).is_some_and(|replica| replica.membership.is_none())
+    };
     let node = view.registry.nodes_of(gid).find(|node| !is_empty(*node))?;
     Some(if view.registry.is_staying(node) {
         Change::Leave { node, successor: None, drain: None }
@@ -316,22 +395,23 @@ fn give_up_node(view: &Overview, gid: Gid) -> Option<Change> {
 /// Returns whether each group of a set has as many voters as `nodes` nodes allow: an odd number.
 fn has_voters(view: &Overview, gid: Gid, nodes: usize) -> bool {
     let voters = voters_among(nodes);
-    view.memberships(gid).is_some_and(|all| all.iter().all(|it| it.voters.len() >= voters))
+    view.holds_in_each_group(gid, |members| members.voters.len() >= voters)
 }
 
 /// Lets a serving group join the sharded store, and a draining one leave it.
 fn join_or_leave(view: &Overview, gid: Gid) -> Option<Step> {
     let shards = view.shards.as_ref().filter(|shards| !shards.lost.contains(&gid))?;
-    let change = match (view.registry.sets[&gid].phase, shards.joined.contains_key(&gid)) {
-        (Phase::Serving, false) => {
+    let has_joined = shards.joined.contains_key(&gid);
+
+    let change = match view.registry.sets[&gid].phase {
+        Phase::Serving if !has_joined => {
             let membership = &view.leader(GroupId::Shards(gid))?.membership;
             let members =
-                membership.members().map(|(node, it)| (node, it.address.clone())).collect();
-            shardmaster::Change::Join(
-                [(gid, JoiningGroup { members, identity: membership.group })].into(),
-            )
+                membership.members().map(|(node, member)| (node, member.address.clone())).collect();
+            let group = JoiningGroup { members, identity: membership.group };
+            shardmaster::Change::Join([(gid, group)].into())
         }
-        (Phase::Draining, true) => {
+        Phase::Draining if has_joined => {
             shardmaster::Change::Leave { gids: [gid].into(), allow_empty: false }
         }
         _ => return None,
@@ -351,7 +431,10 @@ impl fmt::Display for Step {
                 Move(NodeId(id), address) => write!(f, "{group}: moved node {id} to {address}"),
             },
             Self::Shardmaster(_, shardmaster::Change::Join(groups)) => {
-                groups.keys().try_for_each(|gid| write!(f, "{gid} joined the sharded store"))
+                for gid in groups.keys() {
+                    write!(f, "{gid} joined the sharded store")?;
+                }
+                Ok(())
             }
             Self::Shardmaster(..) => f.write_str("a draining group left the sharded store"),
             Self::Registry(Command(_, change)) => match change {

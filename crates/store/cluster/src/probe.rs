@@ -82,52 +82,55 @@ impl Probe {
             }
             Err(error) => return Err(format!("the node does not answer: {error}")),
         };
+
         let mut node = Self { id: info.node, ..Self::default() };
         match hosted {
             _ if info.cluster.is_none() => node.waits.push("it waits for its cluster".to_owned()),
             Hosted::ByRegistry => node.add_set(network, addr).await,
             Hosted::Groups(groups) => {
-                for it in groups {
-                    node.add_group(network, addr, *it);
+                for group in groups {
+                    node.add_group(network, addr, *group);
                 }
             }
             Hosted::Kvpaxos => node.add::<Sessions<kvpaxos::Store>>(network, addr, "kv", Gid::NONE),
         }
+
         join_all(node.replicas.iter_mut().map(|replica| replica.ask(info.node))).await;
         Ok(node)
     }
 
     /// Adds the replicas that its own copy of the registry gives a node of `synod start`.
     async fn add_set(&mut self, network: &Arc<dyn Network>, addr: &Addr) {
-        match Admin::connect(network, std::slice::from_ref(addr), CALL_TIMEOUT).await {
-            Ok(admin) => {
-                let registry = admin.registry();
-                let set = registry.set_of(self.id);
-                let groups = set.into_iter().flat_map(GroupId::of_set);
-                for group in groups {
-                    self.add_group(network, addr, group);
-                }
-                self.registry = Some(registry.clone());
-                self.may_learn = set.is_some_and(|gid| {
-                    let nodes = registry.nodes_of(gid);
-                    let staying = registry.staying(gid).count();
-                    nodes.count() == staying && staying.is_multiple_of(2)
-                });
-                // Its machine has lost a disk, and the group does not survive the loss of another.
-                let earlier =
-                    registry.sharing_address(self.id).find(|it| registry.set_of(*it).is_some());
-                if let (None, Some(NodeId(id))) = (set, earlier) {
-                    self.waits.push(format!("it waits to replace node {id}"));
-                }
-                // It is in no set, and would pass for a spare until it has stopped.
-                if registry.retired.contains(&self.id) {
-                    self.waits.push("it was removed from its cluster".to_owned());
-                }
-                if registry.missing_founders() > 0 {
-                    self.waits.push("it waits for the other nodes of --join".to_owned());
-                }
+        let admin = match Admin::connect(network, std::slice::from_ref(addr), CALL_TIMEOUT).await {
+            Ok(admin) => admin,
+            Err(error) => {
+                self.waits.push(error.to_string());
+                return;
             }
-            Err(error) => self.waits.push(error.to_string()),
+        };
+        let registry = admin.registry();
+        self.registry = Some(registry.clone());
+
+        if let Some(gid) = registry.set_of(self.id) {
+            for group in GroupId::of_set(gid) {
+                self.add_group(network, addr, group);
+            }
+            let staying = registry.staying(gid).count();
+            self.may_learn = registry.nodes_of(gid).count() == staying && staying.is_multiple_of(2);
+        } else {
+            // The node's machine has lost a disk, and the group does not survive the loss of another.
+            let mut earlier = registry.sharing_address(self.id);
+            if let Some(NodeId(id)) = earlier.find(|node| registry.set_of(*node).is_some()) {
+                self.waits.push(format!("it waits to replace node {id}"));
+            }
+        }
+
+        // A retired node is in no set, and would pass for a spare until it has stopped.
+        if registry.retired.contains(&self.id) {
+            self.waits.push("it was removed from its cluster".to_owned());
+        }
+        if registry.missing_founders() > 0 {
+            self.waits.push("it waits for the other nodes of --join".to_owned());
         }
     }
 
@@ -156,33 +159,41 @@ impl Probe {
             BTreeMap::new(),
             net::random_nonce(),
         );
-        let connections = all.to_replica(gid, self.id, addr.clone()).untyped();
-        let group = name.to_owned();
-        let has_shards = gid.is_some();
-        self.replicas.push(Replica { group, has_shards, connections, status: None });
+        self.replicas.push(Replica {
+            group: name.to_owned(),
+            has_shards: gid.is_some(),
+            connections: all.to_replica(gid, self.id, addr.clone()).untyped(),
+            status: None,
+        });
     }
 
     /// Returns the faults that call for a restart. Waiting, for whatever reason, is none.
     pub fn faults(&self) -> Vec<String> {
-        let mut statuses = self.replicas.iter().flat_map(|replica| &replica.status);
+        let mut statuses = self.replicas.iter().filter_map(|replica| replica.status.as_ref());
         let is_stalled = statuses.any(|status| status.replica.is_disk_stalled);
-        Vec::from_iter(is_stalled.then(|| DISK_HANGS.to_owned()))
+        if is_stalled { vec![DISK_HANGS.to_owned()] } else { Vec::new() }
     }
 
     /// Returns the reasons why the node is not ready.
     pub async fn obstacles(&self) -> Vec<String> {
-        let of_replicas =
-            join_all(self.replicas.iter().map(|it| it.obstacle(self.id, self.may_learn))).await;
-        [self.faults(), self.waits.clone(), of_replicas.into_iter().flatten().collect()].concat()
+        let checks = self.replicas.iter().map(|replica| replica.obstacle(self.id, self.may_learn));
+        let of_replicas = join_all(checks).await;
+
+        let mut obstacles = self.faults();
+        obstacles.extend_from_slice(&self.waits);
+        obstacles.extend(of_replicas.into_iter().flatten());
+        obstacles
     }
 }
 
 impl Replica {
+    /// Fetches the replica's status, and takes the addresses of the other members from it.
     async fn ask(&mut self, me: NodeId) {
         self.status = self.connections.status(me).await.ok();
-        let membership =
-            self.status.as_ref().and_then(|it| it.replica.consensus.membership.clone());
-        for (node, member) in membership.iter().flat_map(|it| it.members()) {
+
+        let Some(status) = &self.status else { return };
+        let Some(membership) = &status.replica.consensus.membership else { return };
+        for (node, member) in membership.members() {
             if node != me {
                 self.connections.set_addr(node, member.address.as_str().into());
             }
@@ -191,10 +202,12 @@ impl Replica {
 
     /// Returns the replica's status together with that of the leader that it names.
     async fn with_leader(&self, me: NodeId) -> GroupStatus {
-        let mut replies: Vec<_> =
-            self.status.clone().map(|status| (me, Ok(status))).into_iter().collect();
-        let leader = self.status.as_ref().and_then(|status| status.replica.consensus.leader);
-        if let Some(leader) = leader.filter(|leader| *leader != me) {
+        let Some(status) = &self.status else { return GroupStatus::of_replies(Vec::new()) };
+        let mut replies = vec![(me, Ok(status.clone()))];
+
+        if let Some(leader) = status.replica.consensus.leader
+            && leader != me
+        {
             let is_needed = true;
             let reply = ask_node(LEADER_TIMEOUT, is_needed, || self.connections.status(leader));
             tokio::select! {
@@ -210,7 +223,7 @@ impl Replica {
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
             let status = self.connections.status(me).await;
-            if !status.is_ok_and(|it| it.replica.consensus.leader == Some(leader)) {
+            if !status.is_ok_and(|status| status.replica.consensus.leader == Some(leader)) {
                 return;
             }
         }

@@ -62,27 +62,27 @@ pub fn pair_health(
 
     let primary = match (&status.outage, &status.view.primary) {
         (Some(outage), _) if *outage != Outage::NoServers => {
-            return Health(HealthLevel::NotServing, outage.to_string());
+            return Health::new(HealthLevel::NotServing, outage.to_string());
         }
         (_, None) => {
-            return Health(HealthLevel::NotServing, "no server has registered yet".to_owned());
+            return Health::new(HealthLevel::NotServing, "no server has registered yet".to_owned());
         }
         (_, Some(primary)) => primary,
     };
     if let Some(defect) = defect(primary) {
-        return Health(HealthLevel::NotServing, format!("the primary has failed: {defect}"));
+        return Health::new(HealthLevel::NotServing, format!("the primary has failed: {defect}"));
     }
     // A server with an older view is about to adopt the current one.
     if let Some(reply) = reply(primary).filter(|reply| reply.view.number >= status.view.number)
         && matches!(reply.role, ServerRole::Deposed | ServerRole::Idle | ServerRole::Backup)
     {
         let text = format!("{} does not act as primary: see its log output", name(primary));
-        return Health(HealthLevel::NotServing, text);
+        return Health::new(HealthLevel::NotServing, text);
     }
 
     let mut pair = std::iter::once(primary).chain(&status.view.backup);
     if let Some(full) = pair.find(|server| reply(server).is_some_and(|reply| reply.is_full)) {
-        return Health(HealthLevel::Alarm, out_of_space(full.member.node));
+        return Health::new(HealthLevel::Alarm, out_of_space(full.member.node));
     }
 
     let primary = name(primary);
@@ -94,9 +94,9 @@ pub fn pair_health(
             None => {
                 let backup = name(backup);
                 let text = format!("{primary} is primary, {backup} is backup; either can fail");
-                return Health(HealthLevel::Healthy, text);
+                return Health::new(HealthLevel::Healthy, text);
             }
         },
     };
-    Health(HealthLevel::Degraded, format!("{primary} is primary and must not fail: {reason}"))
+    Health::new(HealthLevel::Degraded, format!("{primary} is primary and must not fail: {reason}"))
 }

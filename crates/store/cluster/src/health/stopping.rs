@@ -30,16 +30,20 @@ pub fn check_stop(registry: &Registry, report: &Report, node: NodeId) -> Result<
     if report.groups.is_empty() {
         return Err(StopObstacle::NotYet(report.summary()));
     }
-    // A new set has no keys yet, and may wait for a dead node for ever.
-    let is_new = |id: GroupId| {
+
+    for (id, group) in &report.groups {
+        let Some(id) = *id else { continue };
+        // A new set has no keys yet, and may wait for a dead node for ever.
         let phase = registry.sets.get(&id.set()).map(|set| set.phase);
-        id.set() != FIRST_SET && phase == Some(Phase::Founding)
-    };
-    let groups = report.groups.iter().filter_map(|(id, group)| Some(((*id)?, group)));
-    let mut own = groups.filter(|(id, group)| !is_new(*id) && group.voters().contains(&node));
-    own.try_for_each(|(id, group)| check_group(registry, id, group, node))
+        let is_new = id.set() != FIRST_SET && phase == Some(Phase::Founding);
+        if !is_new && group.voters().contains(&node) {
+            check_group(registry, id, group, node)?;
+        }
+    }
+    Ok(())
 }
 
+/// Checks that one group keeps its majority without `node`.
 fn check_group(
     registry: &Registry,
     id: GroupId,
@@ -53,12 +57,15 @@ fn check_group(
         };
         return Err(StopObstacle::Never(format!("it is the only voter of {id}: {step}")));
     }
-    let Some(leader) = group.leader_status().filter(|_| group.can_read) else {
-        return Err(StopObstacle::NotYet(format!("{id} has no leader that answers")));
+
+    let leader = match group.leader_status() {
+        Some(leader) if group.can_read => leader,
+        _ => return Err(StopObstacle::NotYet(format!("{id} has no leader that answers"))),
     };
+
     // What the leader knows of a node that has just returned may date from before its outage.
     let has_caught_up = |other: &NodeId| {
-        let applied = group.replica(*other).map_or(0, |it| it.applied.0);
+        let applied = group.replica(*other).map_or(0, |replica| replica.applied.0);
         group.state(*other) == MemberState::Up
             && leader.consensus.committed.0.saturating_sub(applied) <= MAX_LAG_SLOTS
     };
@@ -67,6 +74,7 @@ fn check_group(
     if current.len() >= group.majority() {
         return Ok(());
     }
+
     Err(StopObstacle::NotYet(if missing.is_empty() {
         format!("{id} has too few voters to go on without it")
     } else {

@@ -9,10 +9,10 @@ use super::{
     needs_repair, room,
 };
 use crate::{
-    health::MemberState,
+    health::{Fault, MemberState},
     overview::{Contact, Overview},
     registry::{FIRST_SET, GroupId, Phase, voters_among},
-    tolerance::{Tolerance, tolerance},
+    tolerance::{Voter, tolerance},
 };
 
 /// One sentence about a replica set.
@@ -26,7 +26,39 @@ pub struct Finding {
     pub text: String,
 }
 
-/// Whether a [`Finding`] needs the operator.
+/// One sentence for the operator. Unlike a [`Finding`], it need not be about a set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    /// Whether the operator must act.
+    pub severity: Severity,
+    /// The sentence, with the next step if there is one.
+    pub text: String,
+}
+
+impl Notice {
+    pub(crate) fn remark(text: impl Into<String>) -> Self {
+        Self { severity: Severity::Remark, text: text.into() }
+    }
+
+    pub(crate) fn waiting(text: impl Into<String>) -> Self {
+        Self { severity: Severity::Waiting, text: text.into() }
+    }
+
+    pub(crate) fn in_progress(text: impl Into<String>) -> Self {
+        Self { severity: Severity::InProgress, text: text.into() }
+    }
+
+    pub(crate) fn blocked(text: impl Into<String>) -> Self {
+        Self { severity: Severity::Blocked, text: text.into() }
+    }
+
+    /// Makes this sentence a finding about `set`.
+    pub(super) fn about(self, set: Gid) -> Finding {
+        Finding { set, severity: self.severity, text: self.text }
+    }
+}
+
+/// Whether a [`Finding`] or a [`Notice`] needs the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// The layout is final, but could be better.
@@ -42,55 +74,70 @@ pub enum Severity {
 /// Returns all findings. There are none once the layout is final and all nodes of the sets are up.
 #[must_use]
 pub fn findings(view: &Overview) -> Vec<Finding> {
-    let of_set = |&set: &Gid| {
-        let down = view.registry.staying(set).filter_map(move |node| down(view, set, node));
-        let step = progress(view, set).or_else(|| too_few_nodes(view, set));
-        let found = match stalled_founding(view, set).or_else(|| no_leader(view, set)) {
-            Some(finding) => vec![finding],
-            None => down.chain(step).collect(),
-        };
-        found.into_iter().map(move |(severity, text)| Finding { set, severity, text })
-    };
-    let mut all: Vec<_> = view.registry.sets.keys().flat_map(of_set).collect();
+    let mut findings = Vec::new();
+    for &set in view.registry.sets.keys() {
+        findings.extend(explain_set(view, set).into_iter().map(|notice| notice.about(set)));
+    }
+
     // Only one set is told to use the spares for its spread, and only if no repair needs them. An operator
     // who removed a second node for the same spare would dissolve a group.
-    let mut has_turn = all.iter().all(|it| it.severity == Severity::Remark);
-    let remark = |(set, text)| Finding { set, severity: Severity::Remark, text };
+    let mut may_use_spares = findings.iter().all(|finding| finding.severity == Severity::Remark);
     for &set in view.registry.sets.keys() {
-        if all.iter().all(|it| it.set != set)
-            && let Some((fault, step)) = poor_spread(view, set)
-        {
-            let is_next = std::mem::take(&mut has_turn);
-            let step = if is_next { &step } else { "mend the other findings first" };
-            all.push(remark((set, format!("{fault}: {step}"))));
+        if findings.iter().any(|finding| finding.set == set) {
+            continue;
+        }
+        if let Some(fault) = poor_spread(view, set) {
+            let step = if may_use_spares { &fault.step } else { "mend the other findings first" };
+            findings.push(Notice::remark(format!("{}: {step}", fault.problem)).about(set));
+            may_use_spares = false;
         }
     }
-    all.extend(room::remarks(view).map(remark));
-    all
+
+    findings.extend(small_nodes(view));
+    findings
+}
+
+/// Explains why a set is stuck as a whole, or else its nodes that are down and its next step.
+fn explain_set(view: &Overview, gid: Gid) -> Vec<Notice> {
+    if let Some(notice) = stalled_founding(view, gid).or_else(|| no_leader(view, gid)) {
+        return vec![notice];
+    }
+
+    let mut notices: Vec<_> =
+        view.registry.staying(gid).filter_map(|node| down(view, gid, node)).collect();
+    if let Some(notice) = progress(view, gid).or_else(|| too_few_nodes(view, gid)) {
+        notices.push(notice);
+    }
+    notices
 }
 
 /// Explains a new set that waits for a node. It holds no keys, so the store does not depend on it.
-fn stalled_founding(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
-    let is_new = gid != FIRST_SET && view.registry.sets[&gid].phase == Phase::Founding;
-    let NodeId(id) = missing_founder(view, gid).filter(|_| is_new)?;
+fn stalled_founding(view: &Overview, gid: Gid) -> Option<Notice> {
+    if gid == FIRST_SET || view.registry.sets[&gid].phase != Phase::Founding {
+        return None;
+    }
+    let NodeId(id) = missing_founder(view, gid)?;
     let hint = format!("start it again, or run `synod node remove {id}`");
-    Some((Severity::Remark, format!("the new {gid} waits for node {id}, which is down: {hint}")))
+    Some(Notice::remark(format!("the new {gid} waits for node {id}, which is down: {hint}")))
 }
 
-fn no_leader(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
+/// Explains a set in which some group has no leader.
+fn no_leader(view: &Overview, gid: Gid) -> Option<Notice> {
     if view.memberships(gid).is_some() {
         return None;
     }
+    // The store does not depend on a set that has no keys.
     if view.shards.is_some() && !needs_repair(view, gid) {
         return progress(view, gid);
     }
+
     let missing = missing_voters_of_set(view, gid);
     if missing.is_empty() {
-        let text = format!(
+        return Some(Notice::in_progress(format!(
             "{gid} is electing a leader: if that lasts, check the network between its nodes"
-        );
-        return Some((Severity::InProgress, text));
+        )));
     }
+
     let (emptied, stopped): (Vec<NodeId>, Vec<NodeId>) =
         missing.into_iter().partition(|node| view.emptied.contains(node));
     let mut steps = Vec::new();
@@ -102,7 +149,7 @@ fn no_leader(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         steps.push(format!("restart {nodes} with the original --data in place of an empty one"));
     }
     let hint = "or, if the disks are lost, see `synod node recover --help`";
-    Some((Severity::Blocked, format!("{gid} has no majority: {} {hint}", steps.join(", and "))))
+    Some(Notice::blocked(format!("{gid} has no majority: {} {hint}", steps.join(", and "))))
 }
 
 /// Returns the [missing voters](missing_voters) of all groups of a set that have no leader.
@@ -114,165 +161,210 @@ pub(super) fn missing_voters_of_set(view: &Overview, gid: Gid) -> BTreeSet<NodeI
 /// Returns the voters of a group that cannot vote, unless the others are a majority.
 fn missing_voters(view: &Overview, group: GroupId) -> Vec<NodeId> {
     let can_vote = |node| {
-        let replica = view.replica(group, node).filter(|_| view.has_data(group, node));
-        replica.is_some_and(|it| !matches!(it.state, MemberState::DiskHangs | MemberState::Refused))
+        let Some(replica) = view.replica(group, node) else { return false };
+        view.has_data(group, node)
+            && !matches!(replica.state, MemberState::DiskHangs | MemberState::Refused)
     };
-    let replicas = view.groups.get(&group).into_iter().flat_map(|it| it.replicas.values());
-    let newest = replicas.filter_map(|it| it.membership.as_ref()).max_by_key(|it| it.number);
+
+    let replicas = view.groups.get(&group).into_iter().flat_map(|report| report.replicas.values());
+    let memberships = replicas.filter_map(|replica| replica.membership.as_ref());
+    let newest = memberships.max_by_key(|membership| membership.number);
     let voters = match newest {
         Some(membership) if membership.is_quorum(can_vote) => Vec::new(),
         Some(membership) => membership.voters.keys().copied().collect(),
-        // A node that waits to be added is of no help.
-        None => view
-            .registry
-            .nodes_of(group.set())
-            .filter(|it| view.replica(group, *it).is_none())
-            .collect(),
+        // No replica that answers was ever added, so the voters are among the silent nodes.
+        None => {
+            let nodes = view.registry.nodes_of(group.set());
+            nodes.filter(|node| view.replica(group, *node).is_none()).collect()
+        }
     };
     voters.into_iter().filter(|node| !can_vote(*node)).collect()
 }
 
 /// Explains a node that does not work.
-fn down(view: &Overview, gid: Gid, node: NodeId) -> Option<(Severity, String)> {
-    let Contact::Down(time) = view.contact(node) else { return None };
-    let id = node.0;
+fn down(view: &Overview, gid: Gid, node: NodeId) -> Option<Notice> {
+    let Contact::Down(downtime) = view.contact(node) else { return None };
     if !needs_repair(view, gid) {
         return None;
     }
-    let mut replicas = GroupId::of_set(gid).filter_map(|group| view.replica(group, node));
-    let (fault, step) = replicas.find_map(|it| it.state.fault(node)).unwrap_or_else(|| {
-        if view.emptied.contains(&node) {
-            (
-                format!("node {id} has lost its data directory"),
-                "restart it with the original --data",
-            )
-        } else {
-            (format!("node {id} is down"), "start it again")
-        }
-    });
-    let seconds = view.down_after.saturating_sub(time).as_secs();
-    Some(match (view.spare_in_place_of(node), choose_spare(view, gid, Some(node))) {
-        _ if view.leader(GroupId::Registry).is_none() => (Severity::Blocked, fault),
-        (Some(NodeId(new)), _) => (Severity::InProgress, format!("node {new} replaces node {id}")),
-        (_, Some(_)) => {
-            (Severity::Waiting, format!("{fault}, and a spare replaces it in {seconds}s"))
-        }
-        _ => (Severity::Blocked, format!("{fault}: {step}, or add a node to replace it")),
+
+    let Fault { problem, step } = fault_of(view, gid, node);
+    Some(if view.leader(GroupId::Registry).is_none() {
+        // Only the registry's leader replaces nodes, so a spare is of no help now.
+        Notice::blocked(problem)
+    } else if let Some(spare) = view.spare_in_place_of(node) {
+        Notice::in_progress(format!("node {} replaces node {}", spare.0, node.0))
+    } else if choose_spare(view, gid, Some(node)).is_some() {
+        let seconds = view.down_after.saturating_sub(downtime).as_secs();
+        Notice::waiting(format!("{problem}, and a spare replaces it in {seconds}s"))
+    } else {
+        Notice::blocked(format!("{problem}: {step}, or add a node to replace it"))
     })
 }
 
-fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
+/// Returns why a node of the set `gid` does not work.
+fn fault_of(view: &Overview, gid: Gid, node: NodeId) -> Fault {
+    let mut replicas = GroupId::of_set(gid).filter_map(|group| view.replica(group, node));
+    if let Some(fault) = replicas.find_map(|replica| replica.state.fault(node)) {
+        return fault;
+    }
+
+    let id = node.0;
+    if view.emptied.contains(&node) {
+        let problem = format!("node {id} has lost its data directory");
+        Fault::new(problem, "restart it with the original --data")
+    } else {
+        Fault::new(format!("node {id} is down"), "start it again")
+    }
+}
+
+/// Explains the change that a set is going through, if there is one.
+fn progress(view: &Overview, gid: Gid) -> Option<Notice> {
     let registry = &view.registry;
-    let staying = registry.staying(gid).count();
-    let leaving = registry.nodes_of(gid).find(|node| !registry.is_staying(*node));
-    let is_changing = GroupId::of_set(gid).any(|group| {
-        view.leader(group).is_some_and(|leader| members::next_change(view, group, leader).is_some())
-    });
-    // In a set of even size, one node stays a learner.
-    let is_voter =
-        |node| view.memberships(gid).is_some_and(|all| all.iter().all(|it| it.is_voter(node)));
-    let is_member = |node| {
-        view.memberships(gid).is_some_and(|all| all.iter().all(|it| it.member(node).is_some()))
-    };
-    let new = registry.staying(gid).filter(|node| view.is_up(*node) && !is_voter(*node));
-    let has_newcomer = new.clone().any(|node| !is_member(node) || leaving.is_some())
-        || new.clone().count() > usize::from(staying.is_multiple_of(2));
+    let phase = registry.sets[&gid].phase;
+    if phase == Phase::Draining {
+        return Some(Notice::in_progress(format!("{gid} is handing its shards over")));
+    }
+    if registry.missing_founders() > 0 {
+        let text = "the store waits for all nodes of the first --join list: start the others";
+        return Some(Notice::blocked(text));
+    }
+    if let Some(notice) = copying(view, gid) {
+        return Some(notice);
+    }
+    if let Some(node) = registry.nodes_of(gid).find(|node| !registry.is_staying(*node)) {
+        return Some(leaving(view, gid, node));
+    }
+
     let has_joined = view.shards.as_ref().is_none_or(|shards| shards.joined.contains_key(&gid));
-    let text = match (registry.sets[&gid].phase, leaving) {
-        (Phase::Draining, _) => format!("{gid} is handing its shards over"),
-        _ if registry.missing_founders() > 0 => {
-            let text = "the store waits for all nodes of the first --join list: start the others";
-            return Some((Severity::Blocked, text.to_owned()));
-        }
-        _ if has_newcomer => format!("{gid} is being copied to {}", name_nodes(new)),
-        (_, Some(NodeId(id))) if !is_changing && is_voter(NodeId(id)) => {
-            if fitting_spare(view, gid, None).is_none() && view.future_spares() == 0 {
-                return Some((
-                    Severity::Blocked,
-                    format!(
-                        "node {id} waits for a successor: add a node, or run `synod node remove {id} --cancel`"
-                    ),
-                ));
-            }
-            format!("node {id} waits for its successor")
-        }
-        (_, Some(NodeId(id))) => format!("node {id} is leaving {gid}"),
-        (phase, None) if phase == Phase::Founding || !has_joined => {
-            format!("{gid} is joining the store")
-        }
-        _ if staying < registry.replicas && fitting_spare(view, gid, None).is_some() => {
-            format!("{gid} is getting another node")
-        }
-        _ if is_changing => format!("{gid} is changing its members"),
-        _ => return None,
+    let is_short = registry.staying(gid).count() < registry.replicas;
+    let text = if phase == Phase::Founding || !has_joined {
+        format!("{gid} is joining the store")
+    } else if is_short && fitting_spare(view, gid, None).is_some() {
+        format!("{gid} is getting another node")
+    } else if members::is_changing(view, gid) {
+        format!("{gid} is changing its members")
+    } else {
+        return None;
     };
-    Some((Severity::InProgress, text))
+    Some(Notice::in_progress(text))
+}
+
+/// Explains a set that has working nodes which are still to be added or promoted.
+fn copying(view: &Overview, gid: Gid) -> Option<Notice> {
+    let registry = &view.registry;
+    let is_voter = |node| view.holds_in_each_group(gid, |members| members.is_voter(node));
+    let is_member = |node| view.holds_in_each_group(gid, |members| members.member(node).is_some());
+    let newcomers: Vec<_> =
+        registry.staying(gid).filter(|node| view.is_up(*node) && !is_voter(*node)).collect();
+    if newcomers.is_empty() {
+        return None;
+    }
+
+    // In a set of even size, one node stays a learner, unless a voter leaves.
+    let is_final_learner = newcomers.len() == 1
+        && is_member(newcomers[0])
+        && registry.staying(gid).count().is_multiple_of(2)
+        && registry.nodes_of(gid).all(|node| registry.is_staying(node));
+    if is_final_learner {
+        return None;
+    }
+    Some(Notice::in_progress(format!("{gid} is being copied to {}", name_nodes(newcomers))))
+}
+
+/// Explains a node that is leaving its set. A voter stays until it has a successor.
+fn leaving(view: &Overview, gid: Gid, node: NodeId) -> Notice {
+    let id = node.0;
+    let is_voter = view.holds_in_each_group(gid, |members| members.is_voter(node));
+    if members::is_changing(view, gid) || !is_voter {
+        Notice::in_progress(format!("node {id} is leaving {gid}"))
+    } else if fitting_spare(view, gid, None).is_some() || view.future_spares() > 0 {
+        Notice::in_progress(format!("node {id} waits for its successor"))
+    } else {
+        let step = format!("add a node, or run `synod node remove {id} --cancel`");
+        Notice::blocked(format!("node {id} waits for a successor: {step}"))
+    }
 }
 
 /// Explains a set that could have more voters with the cluster's number of nodes, but gets no spare.
-fn too_few_nodes(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
+fn too_few_nodes(view: &Overview, gid: Gid) -> Option<Notice> {
     let nodes = view.registry.staying(gid).count();
+    if voters_among(nodes) >= view.registry.possible_voters() {
+        return None;
+    }
     let replicas = view.registry.replicas;
-    let text = format!("{gid} has only {nodes} of its {replicas} nodes: add a node");
-    (voters_among(nodes) < view.registry.possible_voters()).then_some((Severity::Blocked, text))
+    Some(Notice::blocked(format!("{gid} has only {nodes} of its {replicas} nodes: add a node")))
 }
 
 /// Returns the fault of a set that would lose its majority with one zone, and the next step that spreads it.
-fn poor_spread(view: &Overview, gid: Gid) -> Option<(String, String)> {
+fn poor_spread(view: &Overview, gid: Gid) -> Option<Fault> {
     let registry = &view.registry;
     let membership = &view.leader(GroupId::Shards(gid))?.membership;
     let voters = || membership.voters.keys().copied();
-    let Tolerance { nodes, zones, wanted_zones, .. } =
-        tolerance(registry, [voters().map(|node| (node, true)).collect()]);
+
+    let all_up = voters().map(|node| Voter { node, is_up: true }).collect();
+    let tolerated = tolerance(registry, [all_up]);
     // A set that survives no failure at all needs nodes first, in whichever zone.
-    if zones >= wanted_zones || nodes == 0 {
+    if tolerated.zones >= tolerated.wanted_zones || tolerated.nodes == 0 {
         return None;
     }
+
     let candidates = registry.staying(gid).chain(free_spares(view, None));
     let unknown: Vec<_> = candidates.filter(|node| registry.zone(*node).is_empty()).collect();
     if !unknown.is_empty() {
         let step = format!("restart {} with --zone", name_nodes(unknown));
-        return Some((format!("{gid} may not survive the loss of a zone"), step));
+        return Some(Fault::new(format!("{gid} may not survive the loss of a zone"), step));
     }
+
     let crowded = voters().max_by_key(|node| count_in_zone(view, voters(), *node))?;
-    let fault = format!("{gid} does not survive the loss of zone {}", registry.zone(crowded));
-    Some((fault, spreading_step(view, gid, crowded)))
+    let problem = format!("{gid} does not survive the loss of zone {}", registry.zone(crowded));
+    Some(Fault::new(problem, spreading_step(view, gid, crowded)))
 }
 
 /// Returns the next step for a set that has too many voters in the zone of the node `crowded`.
 fn spreading_step(view: &Overview, gid: Gid, crowded: NodeId) -> String {
     let registry = &view.registry;
     let id = crowded.0;
+
     // A zone may have a minority of a complete set: one of three nodes, or two of five.
-    let is_full =
+    let is_in_full_zone =
         |node: &NodeId| count_in_zone(view, registry.staying(gid), *node) >= registry.replicas / 2;
-    let full = registry.staying(gid).filter(is_full).map(|node| registry.zone(node));
-    let add = match Vec::from_iter(BTreeSet::from_iter(full)).join(" and ") {
-        zones if zones.is_empty() => "add a node".to_owned(),
-        zones => format!("add a node in a zone other than {zones}"),
+    let full_zones: BTreeSet<_> =
+        registry.staying(gid).filter(is_in_full_zone).map(|node| registry.zone(node)).collect();
+    let full_zones = full_zones.into_iter().collect::<Vec<_>>().join(" and ");
+    let add = if full_zones.is_empty() {
+        "add a node".to_owned()
+    } else {
+        format!("add a node in a zone other than {full_zones}")
     };
     if registry.staying(gid).count() < registry.replicas {
         return add;
     }
-    if let Some(spare) = fitting_spare(view, gid, Some(crowded)).filter(|it| !is_full(it)) {
-        let zone = registry.zone(spare);
-        let spare = spare.0;
-        return format!(
-            "run `synod node remove {id}`, so that node {spare} in zone {zone} takes over"
-        );
-    }
-    let with_shortage = |spare| Some((spare, view.shortage(spare, gid)?));
-    if let Some((NodeId(spare), shortage)) =
-        free_spares(view, None).filter(|it| !is_full(it)).find_map(with_shortage)
+
+    // A spare in another zone can take over, at once or when it has more room.
+    if let Some(spare) = fitting_spare(view, gid, Some(crowded))
+        && !is_in_full_zone(&spare)
     {
+        let zone = registry.zone(spare);
         return format!(
-            "restart node {spare} with {}, so that it can take over",
-            shortage.resource.remedy()
+            "run `synod node remove {id}`, so that node {} in zone {zone} takes over",
+            spare.0
         );
     }
+    for spare in free_spares(view, None) {
+        if !is_in_full_zone(&spare)
+            && let Some(shortage) = view.shortage(spare, gid)
+        {
+            let remedy = shortage.resource.remedy();
+            return format!("restart node {} with {remedy}, so that it can take over", spare.0);
+        }
+    }
+
+    // A new node must stay a spare until the operator uses it. With three replicas, it would form a
+    // set together with two other spares, so the second of these has to go first.
     let needed = room::for_new_set(view);
     let mut forming =
-        free_spares(view, None).filter(|it| view.room(*it).shortage(needed).is_none());
+        free_spares(view, None).filter(|spare| view.room(*spare).shortage(needed).is_none());
     match forming.nth(registry.replicas.saturating_sub(2)) {
         Some(NodeId(spare)) => format!(
             "run `synod node remove {spare}`, because one more spare would form a new group, and then \
@@ -280,4 +372,39 @@ fn spreading_step(view: &Overview, gid: Gid, crowded: NodeId) -> String {
         ),
         None => format!("{add}, and run `synod node remove {id}` once the new node is a spare"),
     }
+}
+
+/// Returns a remark for each node that is too small for a set: a spare, or a node to which the set is
+/// being copied. A spare is named with the first such set.
+fn small_nodes(view: &Overview) -> Vec<Finding> {
+    let registry = &view.registry;
+    let needs: Vec<_> = registry.sets.keys().map(|gid| (*gid, view.needed_room(*gid))).collect();
+
+    let mut remarks = Vec::new();
+    for &node in registry.nodes.keys() {
+        if !registry.is_staying(node) {
+            continue;
+        }
+        let is_spare = registry.is_spare(node);
+        for &(gid, needed) in &needs {
+            let Some(shortage) = view.room(node).shortage(needed) else { continue };
+            if is_spare || is_copied_to(view, gid, node) {
+                let id = node.0;
+                let role = if is_spare { ", a spare," } else { "" };
+                let remedy = shortage.resource.remedy();
+                let text = format!(
+                    "node {id}{role} is too small for {gid}: it {shortage}; restart it with {remedy}"
+                );
+                remarks.push(Notice::remark(text).about(gid));
+                break;
+            }
+        }
+    }
+    remarks
+}
+
+/// Returns whether `node` is in the set `gid`, but does not vote in its group of shards yet.
+fn is_copied_to(view: &Overview, gid: Gid, node: NodeId) -> bool {
+    let Some(leader) = view.leader(GroupId::Shards(gid)) else { return false };
+    view.registry.set_of(node) == Some(gid) && !leader.membership.is_voter(node)
 }

@@ -8,26 +8,45 @@ use paxos::{
     ChangeError, Member, MembershipChange,
     replace::{Replacement, Step, has_caught_up},
 };
-use protocol::NodeId;
+use protocol::{Gid, NodeId};
 
 use crate::{
     overview::{LeaderReport, Overview},
     registry::GroupId,
 };
 
+/// Returns whether any group of the set `gid` has a next change.
+pub(super) fn is_changing(view: &Overview, gid: Gid) -> bool {
+    GroupId::of_set(gid).any(|group| {
+        view.leader(group).is_some_and(|leader| next_change(view, group, leader).is_some())
+    })
+}
+
+/// Returns the next change of the members of `group`, or `None` if none is needed or possible now.
 pub(super) fn next_change(
     view: &Overview,
     group: GroupId,
     leader: &LeaderReport,
 ) -> Option<MembershipChange> {
-    let wanted = Vec::from_iter(view.registry.staying(group.set()));
-    let unwanted_learner = leader.membership.learners.keys().find(|node| !wanted.contains(node));
-    correct_address(view, group, leader)
-        .or(unwanted_learner.copied().map(MembershipChange::Remove))
-        .or_else(|| wanted.iter().find_map(|node| add(view, group, leader, *node)))
-        .or_else(|| change_voters(view, &wanted, leader))
+    if let Some(change) = correct_address(view, group, leader) {
+        return Some(change);
+    }
+
+    // A learner does not count toward a majority, so it can go without a successor.
+    let wanted: Vec<_> = view.registry.staying(group.set()).collect();
+    if let Some(&learner) = leader.membership.learners.keys().find(|node| !wanted.contains(node)) {
+        return Some(MembershipChange::Remove(learner));
+    }
+
+    for &node in &wanted {
+        if let Some(change) = add(view, group, leader, node) {
+            return Some(change);
+        }
+    }
+    change_voters(view, &wanted, leader)
 }
 
+/// Promotes a learner or removes a voter, so that the number of voters stays or becomes odd.
 fn change_voters(
     view: &Overview,
     wanted: &[NodeId],
@@ -38,22 +57,33 @@ fn change_voters(
     let learners = membership.learners.keys().copied();
     let ready: Vec<_> = learners.filter(|node| peer(*node).is_some_and(has_caught_up)).collect();
     let promotion = ready.first().copied().map(MembershipChange::Promote);
-    // Of several voters that leave, a dead one goes first.
+
+    // Of several voters that leave, a dead one goes first. The leader is not among its own peers.
+    let is_alive = |node: &NodeId| peer(*node).is_none_or(has_caught_up);
     let unwanted = membership.voters.keys().copied().filter(|node| !wanted.contains(node));
-    let old = unwanted.min_by_key(|node| peer(*node).is_none_or(has_caught_up));
-    let voters = membership.voters.len();
-    let replicas = view.registry.replicas;
-    if voters.is_multiple_of(2) {
+    let old = unwanted.min_by_key(is_alive);
+
+    // An even number of voters is halfway through a change. The group waits for another voter if
+    // any node could become one, and otherwise shrinks.
+    let has_room = membership.voters.len() < view.registry.replicas;
+    if membership.voters.len().is_multiple_of(2) {
         let has_candidate = wanted.iter().any(|node| !membership.is_voter(*node))
             || view.spares().count() + view.future_spares() > 0;
-        let can_grow = voters < replicas && has_candidate;
-        return if can_grow { promotion } else { old.map(MembershipChange::Remove) };
+        return if has_room && has_candidate {
+            promotion
+        } else {
+            old.map(MembershipChange::Remove)
+        };
     }
-    let Some(old) = old else { return promotion.filter(|_| voters < replicas && ready.len() >= 2) };
+
+    // No voter leaves, so the group can only grow. It begins to once a second learner can follow.
+    let Some(old) = old else {
+        return if has_room && ready.len() >= 2 { promotion } else { None };
+    };
+
     let new = *ready.first()?;
-    match (Replacement { old, new, member: membership.learners[&new].clone() })
-        .next_step(membership, peers)
-    {
+    let replacement = Replacement { old, new, member: membership.learners[&new].clone() };
+    match replacement.next_step(membership, peers) {
         Ok(Step::Change(change)) => Some(change),
         _ => None,
     }
@@ -77,27 +107,36 @@ fn correct_address(
     group: GroupId,
     leader: &LeaderReport,
 ) -> Option<MembershipChange> {
-    let is_reached = |node| !leader.peers.iter().any(|it| it.node == node && it.lag.is_none());
-    let members = leader.membership.members().filter(|(node, _)| has_moved(view, leader, *node));
-    let moves = members.filter_map(|(node, _)| {
+    let is_reached =
+        |node| !leader.peers.iter().any(|peer| peer.node == node && peer.lag.is_none());
+
+    let mut moves = Vec::new();
+    for (node, _) in leader.membership.members() {
+        if !has_moved(view, leader, node) {
+            continue;
+        }
         let change = MembershipChange::Move(node, view.registry.nodes[&node].address.clone());
         let holder = match leader.membership.apply(&change) {
             Err(ChangeError::AddressInUse(holder)) => Some(holder),
             _ => None,
         };
+        // A free address goes first. The majority may need the members that the leader reaches, so an
+        // unreached one is the first to get a free address, and the one to give its address up in a swap.
         let rank = (holder.is_some(), is_reached(holder.unwrap_or(node)));
-        Some((rank, claim_address(view, group, leader, change)?))
-    });
-    // A free address goes first. The majority may need the members that the leader reaches, so an
-    // unreached one is the first to get a free address, and the one to give its address up in a swap.
-    moves.min_by_key(|(rank, _)| *rank).map(|(_, change)| change)
+        if let Some(change) = claim_address(view, group, leader, change) {
+            moves.push((rank, change));
+        }
+    }
+    moves.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, change)| change)
 }
 
+/// Returns whether `node` answers at a registered address that its group does not know yet.
 fn has_moved(view: &Overview, leader: &LeaderReport, node: NodeId) -> bool {
-    let addresses = view.registry.nodes.get(&node).zip(leader.membership.member(node));
-    // The node counts as down for as long as the leader calls its old address.
-    view.groups.values().any(|group| group.replicas.contains_key(&node))
-        && addresses.is_some_and(|(entry, member)| entry.address != member.address)
+    let Some(entry) = view.registry.nodes.get(&node) else { return false };
+    let Some(member) = leader.membership.member(node) else { return false };
+    // `Overview::is_up` would not do: the node counts as down while the leader calls its old address.
+    let has_answered = view.groups.values().any(|group| group.replicas.contains_key(&node));
+    has_answered && entry.address != member.address
 }
 
 /// Returns `change` if it is valid. If a dead member that leaves has its address, that one goes first.
@@ -114,6 +153,7 @@ fn claim_address(
         Err(ChangeError::AddressInUse(other)) if has_moved(view, leader, other) => {
             Some(MembershipChange::Move(other, String::new()))
         }
-        result => result.ok().map(|_| change),
+        Err(_) => None,
+        Ok(_) => Some(change),
     }
 }

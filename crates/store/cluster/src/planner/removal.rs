@@ -72,61 +72,89 @@ pub enum RemovalRefusal {
 /// If the removal could not finish, or would leave a group with fewer voters.
 pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, RemovalRefusal> {
     let registry = &view.registry;
-    let leave = |successor, drain| Ok(Some(Change::Leave { node, successor, drain }));
     if !registry.is_staying(node) {
         let is_known = registry.nodes.contains_key(&node) || registry.retired.contains(&node);
         return if is_known { Ok(None) } else { Err(RemovalRefusal::NoSuchNode(node)) };
     }
-    let Some(gid) = registry.set_of(node) else { return leave(None, None) };
-    let has_future_spare = view.future_spares() > owed_spares(registry);
+
+    // Neither a spare nor a node of a new set has keys, so they need no successor. A set that drains
+    // needs none either, but another set may be waiting for the node to become a spare.
+    let plain_leave = Change::Leave { node, successor: None, drain: None };
+    let Some(gid) = registry.set_of(node) else { return Ok(Some(plain_leave)) };
     match registry.sets[&gid].phase {
-        Phase::Draining if view.is_up(node) && !has_future_spare => {
-            return Err(RemovalRefusal::NoSpare(node));
+        Phase::Draining if view.is_up(node) && !has_future_spare(view) => {
+            Err(RemovalRefusal::NoSpare(node))
         }
-        Phase::Draining => return leave(None, None),
-        Phase::Founding if gid != FIRST_SET => return leave(None, None),
-        _ => {}
+        Phase::Draining => Ok(Some(plain_leave)),
+        Phase::Founding if gid != FIRST_SET => Ok(Some(plain_leave)),
+        Phase::Founding | Phase::Serving => plan_succession(view, gid, node).map(Some),
     }
+}
+
+/// Returns the change that lets `node` leave the set `gid`, which must keep its number of voters.
+fn plan_succession(view: &Overview, gid: Gid, node: NodeId) -> Result<Change, RemovalRefusal> {
+    let registry = &view.registry;
+    // Only a group that has a leader can change its members.
     memberships(view, gid)?;
+
     if let Some(spare) = choose_spare(view, gid, Some(node)) {
         check_successors(view, [spare], gid, view.needed_room(gid))?;
-        return leave(Some(spare), None);
+        return Ok(Change::Leave { node, successor: Some(spare), drain: None });
     }
-    // An odd number of nodes has as many voters as the next even number.
-    let mut others = registry.staying(gid).filter(|other| *other != node);
-    let is_surplus = others.clone().count() % 2 == 1
-        && registry.nodes_of(gid).all(|other| registry.is_staying(other))
-        && others.all(|other| view.is_up(other));
-    if is_surplus {
-        return leave(None, None);
+
+    if is_surplus(view, gid, node) {
+        return Ok(Change::Leave { node, successor: None, drain: None });
     }
-    if has_future_spare {
+
+    // The planner fills the set once a set that is draining already has become spares.
+    if has_future_spare(view) {
         let draining = registry.sets.iter().filter(|(_, set)| set.phase == Phase::Draining);
         let nodes = draining.flat_map(|(gid, _)| registry.staying(*gid));
         check_successors(view, nodes, gid, view.needed_room(gid))?;
-        return leave(None, None);
+        return Ok(Change::Leave { node, successor: None, drain: None });
     }
+
+    // A set has to go: the node's own, or else the newest, one of whose nodes then takes over.
     let can_drain =
         |other: &Gid| *other != FIRST_SET && registry.sets[other].phase != Phase::Draining;
-    let drain = Some(gid).filter(can_drain).or(registry.sets.keys().copied().rfind(can_drain));
+    let drain =
+        if can_drain(&gid) { Some(gid) } else { registry.sets.keys().copied().rfind(can_drain) };
     let drain = drain.ok_or(RemovalRefusal::NoSpare(node))?;
-    memberships(view, drain)?;
-    // A join may be under way, and would give shards to a group that is about to be deleted.
-    let has_joined = view.shards.as_ref().is_some_and(|shards| shards.joined.contains_key(&drain));
-    if registry.sets[&drain].phase == Phase::Serving && !has_joined {
-        return Err(RemovalRefusal::Joining(drain));
-    }
-    check_room(view, drain, Resource::Memory, |it, room| {
-        (it.memory.map_or(0, |it| it.data_bytes), room.memory_bytes)
-    })?;
-    check_room(view, drain, Resource::Quota, |it, room| (it.bytes, room.quota_bytes))?;
-    check_room(view, drain, Resource::Disk, |it, _| {
-        (it.bytes * DISK_BYTES_PER_BYTE, it.available_bytes.saturating_add(it.bytes))
-    })?;
+    check_drain(view, drain)?;
     if drain != gid {
         check_successors(view, registry.staying(drain), gid, room::after_drain(view, gid, drain))?;
     }
-    leave(None, Some(drain))
+    Ok(Change::Leave { node, successor: None, drain: Some(drain) })
+}
+
+/// Returns whether the sets that drain will free more nodes than the other sets are waiting for.
+fn has_future_spare(view: &Overview) -> bool {
+    view.future_spares() > owed_spares(&view.registry)
+}
+
+/// Returns whether the set has as many working voters without `node`. An odd number of nodes has as
+/// many voters as the next even number: three nodes have three, and so have four.
+fn is_surplus(view: &Overview, gid: Gid, node: NodeId) -> bool {
+    let registry = &view.registry;
+    let others: Vec<_> = registry.staying(gid).filter(|other| *other != node).collect();
+    others.len() % 2 == 1
+        && registry.nodes_of(gid).all(|other| registry.is_staying(other))
+        && others.iter().all(|other| view.is_up(*other))
+}
+
+/// Fails unless the set `drain` can hand all its shards over to the others.
+fn check_drain(view: &Overview, drain: Gid) -> Result<(), RemovalRefusal> {
+    memberships(view, drain)?;
+
+    // A join may be under way, and would give shards to a group that is about to be deleted.
+    let has_joined = view.shards.as_ref().is_some_and(|shards| shards.joined.contains_key(&drain));
+    if view.registry.sets[&drain].phase == Phase::Serving && !has_joined {
+        return Err(RemovalRefusal::Joining(drain));
+    }
+
+    check_room(view, drain, Resource::Memory)?;
+    check_room(view, drain, Resource::Quota)?;
+    check_room(view, drain, Resource::Disk)
 }
 
 /// Fails if each of the working `nodes` is too small for `gid`, whose data will need `needed`.
@@ -136,39 +164,79 @@ fn check_successors(
     gid: Gid,
     needed: Room,
 ) -> Result<(), RemovalRefusal> {
-    let refusal =
-        |node| Some(RemovalRefusal::SmallSuccessor(node, gid, view.room(node).shortage(needed)?));
-    let refusals: Option<Vec<_>> =
-        nodes.into_iter().filter(|it| view.is_up(*it)).map(refusal).collect();
-    refusals.and_then(|all| all.first().copied()).map_or(Ok(()), Err)
+    let mut first_refusal = None;
+    for successor in nodes {
+        if !view.is_up(successor) {
+            continue;
+        }
+        let Some(shortage) = view.room(successor).shortage(needed) else { return Ok(()) };
+        first_refusal.get_or_insert(RemovalRefusal::SmallSuccessor(successor, gid, shortage));
+    }
+    match first_refusal {
+        Some(refusal) => Err(refusal),
+        None => Ok(()),
+    }
 }
 
-/// Fails unless the groups that stay have room for equal shares of the keys of all others. `space`
-/// returns the used bytes and the capacity of a replica whose node has the given room.
-fn check_room(
-    view: &Overview,
-    drain: Gid,
-    resource: Resource,
-    space: impl Fn(&ReplicaReport, Room) -> (u64, u64),
-) -> Result<(), RemovalRefusal> {
-    let replicas = |gid: Gid| {
-        let all = view.groups.get(&GroupId::Shards(gid)).into_iter().flat_map(|it| &it.replicas);
-        all.map(|(node, replica)| space(replica, view.room(*node)))
-    };
-    let bytes = |gid: Gid| replicas(gid).map(|it| it.0).max().unwrap_or_default();
+/// Fails unless the groups that stay have enough of `resource` for equal shares of the keys of all
+/// others.
+fn check_room(view: &Overview, drain: Gid, resource: Resource) -> Result<(), RemovalRefusal> {
     let sets = &view.registry.sets;
     let (staying, leaving): (Vec<Gid>, Vec<Gid>) =
         sets.keys().partition(|gid| **gid != drain && sets[gid].phase == Phase::Serving);
-    let share = leaving.into_iter().map(bytes).sum::<u64>() / staying.len().max(1) as u64;
+    let moving_bytes: u64 =
+        leaving.into_iter().map(|gid| Usage::of_group(view, gid, resource).used_bytes).sum();
+    let share = moving_bytes / staying.len().max(1) as u64;
+
     for gid in staying {
         memberships(view, gid)?;
-        let limit = replicas(gid).map(|it| it.1).min().unwrap_or_default() / 100 * MAX_FILL_PERCENT;
-        if share > 0 && bytes(gid) + share > limit {
-            let shortage = Shortage { resource, needed_bytes: bytes(gid) + share, bytes: limit };
+        let usage = Usage::of_group(view, gid, resource);
+        let needed_bytes = usage.used_bytes + share;
+        let limit = usage.capacity_bytes / 100 * MAX_FILL_PERCENT;
+        if share > 0 && needed_bytes > limit {
+            let shortage = Shortage { resource, needed_bytes, bytes: limit };
             return Err(RemovalRefusal::NoRoom(drain, gid, shortage));
         }
     }
     Ok(())
+}
+
+/// How much of one resource some data takes, and how much of it there is.
+#[derive(Default)]
+struct Usage {
+    used_bytes: u64,
+    capacity_bytes: u64,
+}
+
+impl Usage {
+    /// Returns the highest use and the lowest capacity among the replicas of a group of shards.
+    fn of_group(view: &Overview, gid: Gid, resource: Resource) -> Self {
+        let Some(group) = view.groups.get(&GroupId::Shards(gid)) else { return Self::default() };
+        let replicas: Vec<_> = group
+            .replicas
+            .iter()
+            .map(|(node, replica)| Self::of_replica(replica, view.room(*node), resource))
+            .collect();
+        Self {
+            used_bytes: replicas.iter().map(|usage| usage.used_bytes).max().unwrap_or(0),
+            capacity_bytes: replicas.iter().map(|usage| usage.capacity_bytes).min().unwrap_or(0),
+        }
+    }
+
+    /// Returns the usage of a replica whose node has `room`.
+    fn of_replica(replica: &ReplicaReport, room: Room, resource: Resource) -> Self {
+        match resource {
+            Resource::Memory => Self {
+                used_bytes: replica.memory.map_or(0, |memory| memory.data_bytes),
+                capacity_bytes: room.memory_bytes,
+            },
+            Resource::Quota => Self { used_bytes: replica.bytes, capacity_bytes: room.quota_bytes },
+            Resource::Disk => Self {
+                used_bytes: replica.bytes * DISK_BYTES_PER_BYTE,
+                capacity_bytes: replica.available_bytes.saturating_add(replica.bytes),
+            },
+        }
+    }
 }
 
 /// Returns the change that lets `node` stay, or `None` if there is nothing to cancel. Its set serves again
@@ -184,22 +252,41 @@ pub fn plan_cancellation(view: &Overview, node: NodeId) -> Result<Option<Change>
         None if registry.retired.contains(&node) => return Err(RemovalRefusal::TooLate(node)),
         None => return Err(RemovalRefusal::NoSuchNode(node)),
     };
-    let set = registry.set_of(node);
-    let successor = match set.filter(|_| is_leaving) {
-        Some(gid) => successor_to_dismiss(view, gid, node)?,
-        None => None,
+
+    let successor = match registry.set_of(node) {
+        Some(gid) if is_leaving => successor_to_dismiss(view, gid, node)?,
+        _ => None,
     };
-    let is_draining = |gid: &Gid| registry.sets[gid].phase == Phase::Draining;
-    let other = registry.sets.keys().copied().rfind(is_draining);
-    let other = other.filter(|_| is_leaving && set.is_some() && owed_spares(registry) == 1);
-    let mut resume = set.filter(is_draining).or(other);
-    if let Some(gid) = resume {
+
+    let mut resume = None;
+    if let Some(gid) = set_draining_for(registry, node) {
         // A request to leave that is still under way could take effect after the group has resumed.
-        let shards = view.shards.as_ref().filter(|it| !it.joined.contains_key(&gid));
+        let shards = view.shards.as_ref().filter(|shards| !shards.joined.contains_key(&gid));
         let shards = shards.ok_or(RemovalRefusal::Leaving(gid))?;
-        resume = resume.filter(|gid| shards.draining.contains(gid) && !shards.lost.contains(gid));
+        if shards.draining.contains(&gid) && !shards.lost.contains(&gid) {
+            resume = Some(gid);
+        }
     }
-    Ok((is_leaving || resume.is_some()).then_some(Change::Stay { node, successor, resume }))
+
+    if !is_leaving && resume.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(Change::Stay { node, successor, resume }))
+}
+
+/// Returns the set of `node` if it drains, or else the set that drains only to give `node` a successor.
+fn set_draining_for(registry: &Registry, node: NodeId) -> Option<Gid> {
+    let is_draining = |gid: &Gid| registry.sets[gid].phase == Phase::Draining;
+    let own = registry.set_of(node)?;
+    if is_draining(&own) {
+        return Some(own);
+    }
+
+    // If the sets lack several nodes, another removal needs the drain too.
+    if registry.is_staying(node) || owed_spares(registry) != 1 {
+        return None;
+    }
+    registry.sets.keys().copied().rfind(is_draining)
 }
 
 /// Returns the node that must leave a set if `node` stays in it. Fails if the replacement is under way.
@@ -209,21 +296,23 @@ fn successor_to_dismiss(
     node: NodeId,
 ) -> Result<Option<NodeId>, RemovalRefusal> {
     let registry = &view.registry;
-    let too_late = RemovalRefusal::TooLate(node);
     let memberships = memberships(view, gid)?;
     // The step that was planned from this view may have been taken already.
-    let is_changing = GroupId::of_set(gid).any(|group| {
-        view.leader(group).is_some_and(|leader| members::next_change(view, group, leader).is_some())
-    });
-    if is_changing || memberships.iter().any(|it| it.member(node).is_none()) {
-        return Err(too_late);
+    let is_changing = members::is_changing(view, gid);
+    if is_changing || memberships.iter().any(|membership| membership.member(node).is_none()) {
+        return Err(RemovalRefusal::TooLate(node));
     }
+
     if registry.staying(gid).count() < registry.replicas {
         return Ok(None);
     }
+
     // A successor cannot become a spare again, so only one that is down gives way.
-    let is_voter = |other| memberships.iter().any(|it| it.is_voter(other));
-    registry.staying(gid).find(|it| !view.is_up(*it) && !is_voter(*it)).map(Some).ok_or(too_late)
+    let is_voter = |other| memberships.iter().any(|membership| membership.is_voter(other));
+    match registry.staying(gid).find(|other| !view.is_up(*other) && !is_voter(*other)) {
+        Some(successor) => Ok(Some(successor)),
+        None => Err(RemovalRefusal::TooLate(node)),
+    }
 }
 
 /// Returns the memberships of the groups of a set. Fails unless each has a leader.

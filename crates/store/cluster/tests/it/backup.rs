@@ -18,7 +18,8 @@ fn floor(last_token: u64, taken: u64, restored: u64) -> u64 {
 fn no_clock_takes_the_floor_below_the_tokens_of_the_backup() {
     let extremes = [0, 5, NOW, NOW + HOUR, u64::MAX];
     for last_token in extremes {
-        for (taken, restored) in extremes.into_iter().flat_map(|it| extremes.map(|to| (it, to))) {
+        for (taken, restored) in extremes.into_iter().flat_map(|from| extremes.map(|to| (from, to)))
+        {
             assert!(floor(last_token, taken, restored) >= last_token);
         }
     }

@@ -87,7 +87,9 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
         simulation.start(to).await;
         let store = client_of(&simulation, 1).await.store().shardkv().clone();
         let is_listed = |map: shardkv::ShardMap| {
-            map.groups.values().any(|it| it.members.values().any(|it| it == addr(to).as_str()))
+            map.groups
+                .values()
+                .any(|group| group.members.values().any(|member| member == addr(to).as_str()))
         };
         let listed = async {
             while !store.latest_map().await.is_ok_and(is_listed) {

@@ -28,7 +28,7 @@ async fn node_serves_keys_and_locks_and_keeps_them_at_a_new_port() {
     let (client, node) = start().await;
     let appends = (0..20)
         .map(|_| client.clone())
-        .map(|it| tokio::spawn(async move { it.append("log", "x").await }));
+        .map(|client| tokio::spawn(async move { client.append("log", "x").await }));
     assert!(try_join_all(appends).await.unwrap().iter().all(Result::is_ok));
     let version = client.put("key", "old").await.unwrap();
     assert_eq!(client.cas("key", Expect::Absent, "new").await.unwrap(), None);

@@ -21,11 +21,14 @@ use protocol::{DiskId, Gid, NodeId};
 fn group(gid: u32, letters: &str) -> GroupStatus {
     let members: Vec<_> = (1..).map(NodeId).zip(letters.chars()).collect();
     let member = |node: NodeId| Member::new(DiskId(node.0.into()), format!("host:{}", node.0));
-    let of_role = |is_learner| {
-        let nodes = members.iter().filter(move |(_, letter)| (*letter == 'l') == is_learner);
+    let with_letter = |is_selected: fn(char) -> bool| {
+        let nodes = members.iter().filter(move |(_, letter)| is_selected(*letter));
         nodes.map(|(node, _)| (*node, member(*node))).collect()
     };
-    let membership = Membership { learners: of_role(true), ..Membership::founded(of_role(false)) };
+    let voters = with_letter(|letter| letter != 'l');
+    let learners = with_letter(|letter| letter == 'l');
+    let membership = Membership { learners, ..Membership::founded(voters) };
+
     let peers = members[1..].iter().map(|&(node, letter)| {
         let last_contact = Some(std::time::Duration::ZERO);
         let lag = (letter != 'd').then_some(if letter == 'b' { 1000 } else { 0 });
@@ -119,7 +122,8 @@ fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority()
     }
     // The leader still remembers node 3 as caught up.
     let mut returned = group(0, "uuu");
-    let leader = &mut returned.nodes[0].1.as_mut().unwrap().replica;
+    let (_, reply) = &mut returned.nodes[0];
+    let leader = &mut reply.as_mut().unwrap().replica;
     leader.consensus.committed.0 = 1000;
     leader.applied.0 = 1000;
     assert!(!is_safe(returned));

@@ -99,14 +99,14 @@ impl Model {
     }
 
     pub fn remove(&mut self, node: NodeId) -> Result<(), RemovalRefusal> {
-        for change in plan_removal(&self.observe(), node)? {
+        if let Some(change) = plan_removal(&self.observe(), node)? {
             self.change(change);
         }
         Ok(())
     }
 
     pub fn cancel_removal(&mut self, node: NodeId) -> Result<(), RemovalRefusal> {
-        for change in plan_cancellation(&self.observe(), node)? {
+        if let Some(change) = plan_cancellation(&self.observe(), node)? {
             self.change(change);
         }
         Ok(())
@@ -123,15 +123,23 @@ impl Model {
     /// Lets one round pass, and returns what the registry's leader sees.
     pub fn observe(&mut self) -> Overview {
         self.now = self.now.plus(ROUND);
-        let activity = |node: NodeId| match self.is_up(node) {
-            true if self.lagging.contains(&node) => Activity::CatchingUp,
-            true => Activity::Current,
-            false => Activity::Failing,
+        let activity = |node: NodeId| {
+            if !self.is_up(node) {
+                Activity::Failing
+            } else if self.lagging.contains(&node) {
+                Activity::CatchingUp
+            } else {
+                Activity::Current
+            }
         };
         let round = self.registry.nodes.keys().map(|node| (*node, activity(*node))).collect();
         let contacts = self.contacts.update(self.now, &round);
+
         for (gid, set) in &self.registry.sets {
-            for group in GroupId::of_set(*gid).filter(|_| !self.down.contains(&set.founder)) {
+            if self.down.contains(&set.founder) {
+                continue;
+            }
+            for group in GroupId::of_set(*gid) {
                 self.groups.entry(group).or_insert_with(|| {
                     let founder = &self.registry.nodes[&set.founder];
                     let member = Member::new(founder.disk, &founder.address);
@@ -139,13 +147,14 @@ impl Model {
                 });
             }
         }
+
         let groups = self.registry.sets.keys().copied().flat_map(GroupId::of_set);
         let groups: BTreeMap<_, _> = groups.map(|group| (group, self.report(group))).collect();
         let shards = groups[&GroupId::Shardmaster].leader.as_ref().map(|_| self.shards.clone());
         let is_emptied = |node: &NodeId| {
             self.registry.sharing_address(*node).any(|other| other > *node && self.is_up(other))
         };
-        let memory_bytes = self.memory.map_or(u64::MAX, |it| it.data_limit_bytes);
+        let memory_bytes = self.memory.map_or(u64::MAX, |memory| memory.data_limit_bytes);
         let usual = Room { memory_bytes, quota_bytes: QUOTA_BYTES, disk_bytes: u64::MAX };
         let room = |node: &NodeId| (*node, self.rooms.get(node).copied().unwrap_or(usual));
         Overview {
@@ -165,19 +174,15 @@ impl Model {
         let replica = |node| {
             let membership = membership.member(node).map(|_| Arc::clone(membership));
             let state = if membership.is_some() { MemberState::Up } else { MemberState::NoMember };
-            let disk = Some(self.registry.nodes[&node].disk);
-            let bytes = self.group_bytes;
-            (
-                node,
-                ReplicaReport {
-                    state,
-                    disk,
-                    membership,
-                    bytes,
-                    available_bytes: self.available_bytes,
-                    memory: self.memory,
-                },
-            )
+            let report = ReplicaReport {
+                state,
+                disk: Some(self.registry.nodes[&node].disk),
+                membership,
+                bytes: self.group_bytes,
+                available_bytes: self.available_bytes,
+                memory: self.memory,
+            };
+            (node, report)
         };
         let health = |node| {
             let lag =
@@ -204,13 +209,16 @@ impl Model {
             Step::Registry(command) => self.registry.apply(command.clone()).0.is_ok(),
             Step::Members { group, expected, change, .. } => {
                 let old = &self.groups[group];
-                let new = old.apply(change).ok().filter(|new| {
-                    old.number == *expected && self.has_majority(old) && self.has_majority(new)
-                });
-                if let (Some(_), MembershipChange::AddLearner(node, _)) = (&new, change) {
+                let Ok(new) = old.apply(change) else { return false };
+                if old.number != *expected || !self.has_majority(old) || !self.has_majority(&new) {
+                    return false;
+                }
+
+                if let MembershipChange::AddLearner(node, _) = change {
                     self.lagging.insert(*node);
                 }
-                new.map(|new| self.groups.insert(*group, Arc::new(new))).is_some()
+                self.groups.insert(*group, Arc::new(new));
+                true
             }
             Step::Shardmaster(latest, _) if *latest != self.shards.latest => false,
             Step::Shardmaster(_, change) => {

@@ -27,7 +27,9 @@ async fn three_nodes_found_one_cluster_in_any_order() {
         }
         simulation.client().await.put("key", "value").await.unwrap();
         let view = simulation.wait_for_layout(4, 1).await;
-        assert!(view.memberships(Gid(1)).unwrap().iter().all(|it| it.voters.len() == 3));
+        assert!(
+            view.memberships(Gid(1)).unwrap().iter().all(|membership| membership.voters.len() == 3)
+        );
     }
 }
 
@@ -82,7 +84,7 @@ async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
     for key in &keys {
         client.put(key.clone(), "value").await.unwrap();
     }
-    let first_set = Vec::from_iter(view.registry.nodes_of(Gid(1)));
+    let first_set: Vec<_> = view.registry.nodes_of(Gid(1)).collect();
     let mut others = Vec::new();
     for machine in 1..=6 {
         others.extend((!first_set.contains(&simulation.id(machine).await)).then_some(machine));
@@ -274,7 +276,9 @@ async fn swap_disks_and_back(mut simulation: Simulation) {
         sleep(Duration::from_secs(10)).await;
         let view = simulation.wait_for_layout(3, 1).await;
         assert_eq!([simulation.id(2).await, simulation.id(3).await], expected);
-        for (node, member) in view.memberships(Gid(1)).unwrap().iter().flat_map(|it| it.members()) {
+        for (node, member) in
+            view.memberships(Gid(1)).unwrap().iter().flat_map(|membership| membership.members())
+        {
             assert_eq!(member.address, view.registry.nodes[&node].address);
         }
         simulation.client().await.put("key", "value").await.unwrap();

@@ -89,7 +89,7 @@ async fn leaders_stay_while_another_group_is_down() {
     }
     let leaders = |view: &Overview| {
         GroupId::of_set(Gid(1))
-            .map(|group| view.leader(group).map(|it| it.node))
+            .map(|group| view.leader(group).map(|leader| leader.node))
             .collect::<Vec<_>>()
     };
     for _ in 0..20 {
@@ -105,7 +105,9 @@ async fn status_names_groups_that_cannot_reach_each_other() {
     let labels = |gid| view.registry.nodes_of(Gid(gid)).map(|node| label(&view, node));
     for (first, second) in [(2, 3), (1, 2)] {
         sleep(FEW_SECONDS).await;
-        for (one, other) in labels(first).flat_map(|one| labels(second).map(move |it| (one, it))) {
+        for (one, other) in
+            labels(first).flat_map(|one| labels(second).map(move |other| (one, other)))
+        {
             simulation.faults.cut(one, other);
             simulation.faults.cut(other, one);
         }

@@ -3,7 +3,7 @@
 use cluster::{
     planner::{FORM_AFTER, findings},
     registry::{Change, GroupId},
-    tolerance::{Tolerance, tolerance},
+    tolerance::{Tolerance, Voter, tolerance},
 };
 use protocol::NodeId;
 
@@ -14,7 +14,9 @@ use crate::{
 
 fn tolerance_of(model: &Model) -> Tolerance {
     let groups = model.registry.sets.keys().map(|gid| &model.groups[&GroupId::Shards(*gid)]);
-    let voters = groups.map(|it| it.voters.keys().map(|it| (*it, model.is_up(*it))).collect());
+    let voters = groups.map(|group| {
+        group.voters.keys().map(|&node| Voter { node, is_up: model.is_up(node) }).collect()
+    });
     tolerance(&model.registry, voters)
 }
 
@@ -79,7 +81,7 @@ fn node_without_a_zone_is_the_last_choice() {
     let mut model = Model::settled(3, "abc");
     let [unknown, ..] = ["", "a", "b", "c"].map(|zone| model.join(zone));
     model.settle();
-    assert_eq!(Vec::from_iter(model.observe().spares()), [unknown]);
+    assert_eq!(model.observe().spares().collect::<Vec<_>>(), [unknown]);
     let spare = model.join("a");
     model.run(ROUND);
     model.remove(NodeId(1)).unwrap();
@@ -100,10 +102,12 @@ fn set_waits_only_briefly_for_another_zone_and_a_repair_not_at_all() {
 /// Takes the first step that `text` names.
 fn follow(model: &mut Model, text: &str) {
     let (_, step) = text.split_once(": ").unwrap();
-    let number = step.split(|it: char| !it.is_ascii_digit()).find_map(|it| it.parse().ok());
+    let number = step.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok());
     if step.starts_with("add a node") {
-        let full = step.split(',').next().unwrap().split_once("other than").unwrap_or_default().1;
-        model.join(["a", "b", "c"].iter().find(|it| !full.split(' ').any(|z| z == **it)).unwrap());
+        let (_, full) =
+            step.split(',').next().unwrap().split_once("other than").unwrap_or_default();
+        let is_full = |zone: &str| full.split(' ').any(|word| word == zone);
+        model.join(["a", "b", "c"].into_iter().find(|zone| !is_full(zone)).unwrap());
     } else if step.starts_with("restart") {
         let node = NodeId(number.unwrap());
         model.change(Change::Move(node, model.registry.nodes[&node].address.clone(), "a".into()));
@@ -143,7 +147,9 @@ fn only_one_set_is_told_to_use_the_only_spare_and_none_while_a_repair_needs_it()
     let takers = |model: &mut Model| {
         let all = findings(&model.observe());
         assert_eq!(all.len(), 2, "{all:?}");
-        all.iter().filter(|it| it.text.contains(&format!("so that node {}", spare.0))).count()
+        all.iter()
+            .filter(|finding| finding.text.contains(&format!("so that node {}", spare.0)))
+            .count()
     };
     assert_eq!(takers(&mut model), 1);
     model.down.extend(model.registry.nodes_of(protocol::Gid(2)).next());

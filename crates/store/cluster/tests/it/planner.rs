@@ -17,16 +17,20 @@ const GROUP_2: GroupId = GroupId::Shards(Gid(2));
 
 /// Settles, and returns the steps that concern `group` or the registry's nodes, as the log has them.
 fn story(model: &mut Model, group: GroupId) -> Vec<String> {
-    let others: Vec<_> =
-        GroupId::of_set(FIRST_SET).filter(|it| *it != group).map(|it| format!("{it}:")).collect();
+    let others: Vec<_> = GroupId::of_set(FIRST_SET)
+        .filter(|other| *other != group)
+        .map(|other| format!("{other}:"))
+        .collect();
     let steps = model.settle().into_iter().map(|step| step.to_string());
     steps.filter(|step| !others.iter().any(|other| step.starts_with(other))).collect()
 }
 
 #[track_caller]
 fn assert_finding(model: &mut Model, severity: Severity, text: &str) {
-    let found: Vec<_> =
-        findings(&model.observe()).into_iter().map(|it| (it.severity, it.text)).collect();
+    let found: Vec<_> = findings(&model.observe())
+        .into_iter()
+        .map(|finding| (finding.severity, finding.text))
+        .collect();
     assert!(matches!(&found[..], [(s, t)] if *s == severity && t.contains(text)), "{found:?}");
 }
 
@@ -207,7 +211,7 @@ fn removal_without_a_spare_dissolves_a_group_but_never_the_first() {
         model.remove(NodeId(node)).unwrap();
         model.settle();
         assert_eq!(model.voters(GROUP_1), voters);
-        assert_eq!(Vec::from_iter(model.observe().spares()), spares.map(NodeId));
+        assert_eq!(model.observe().spares().collect::<Vec<_>>(), spares.map(NodeId));
         assert!(model.registry.retired.contains(&NodeId(node)));
     }
 }

@@ -23,8 +23,15 @@ struct Run {
     planned: Vec<Step>,
     /// The nodes whose disks are gone.
     dead: BTreeSet<NodeId>,
-    /// The number of voters that each group had after its last completed change, and its latest voters.
-    voters: BTreeMap<GroupId, (usize, BTreeSet<NodeId>)>,
+    voters: BTreeMap<GroupId, SeenVoters>,
+}
+
+/// What the earlier checks have seen of a group's voters.
+#[derive(Default)]
+struct SeenVoters {
+    /// Their number after the last completed change.
+    settled_count: usize,
+    latest: BTreeSet<NodeId>,
 }
 
 impl Run {
@@ -43,8 +50,9 @@ impl Run {
         let Some(gid) = self.model.registry.set_of(node) else { return true };
         let has_disk = |other| other != node && !self.dead.contains(&other);
         let lost = self.model.registry.nodes_of(gid).filter(|other| !has_disk(*other)).count();
-        GroupId::of_set(gid)
-            .all(|group| self.model.groups.get(&group).is_some_and(|it| 2 * lost < it.voters.len()))
+        GroupId::of_set(gid).all(|group| {
+            self.model.groups.get(&group).is_some_and(|members| 2 * lost < members.voters.len())
+        })
     }
 
     fn inject_event(&mut self) {
@@ -90,26 +98,31 @@ impl Run {
         let mut placed = BTreeSet::new();
         for (gid, set) in &registry.sets {
             assert!(set.nodes.iter().all(|node| placed.insert(*node)), "a node is in two sets");
-            for (group, membership) in
-                GroupId::of_set(*gid).filter_map(|it| Some((it, groups.get(&it)?)))
-            {
+            for group in GroupId::of_set(*gid) {
+                let Some(membership) = groups.get(&group) else { continue };
                 let count = membership.voters.len();
                 assert!(
                     membership.voters.keys().all(|node| set.nodes.contains(node)),
                     "a voter was retired"
                 );
                 assert!(count <= registry.replicas + 1, "{group} has {membership}");
-                let (before, earlier) = self.voters.entry(group).or_default();
+
+                let seen = self.voters.entry(group).or_default();
                 let voters: BTreeSet<_> = membership.voters.keys().copied().collect();
                 // Removing a voter whose disk is gone costs no tolerance.
-                let is_harmless = earlier.difference(&voters).all(|node| self.dead.contains(node));
+                let is_harmless =
+                    seen.latest.difference(&voters).all(|node| self.dead.contains(node));
                 if count % 2 == 1 {
-                    assert!(count >= *before || is_harmless, "{group} has shrunk to {membership}");
-                    *before = count;
+                    assert!(
+                        count >= seen.settled_count || is_harmless,
+                        "{group} has shrunk to {membership}"
+                    );
+                    seen.settled_count = count;
                 }
-                *earlier = voters;
+                seen.latest = voters;
             }
         }
+
         let has_data = |gid| shards.joined.contains_key(gid) || shards.draining.contains(gid);
         assert!(!registry.dropped.iter().any(has_data), "a dropped group has shards");
     }
@@ -124,6 +137,7 @@ impl Run {
         for _ in 0..missing {
             self.model.join("b");
         }
+
         let mut added = BTreeSet::new();
         for step in self.model.settle() {
             match step {
@@ -146,7 +160,7 @@ impl Run {
         let view = self.model.observe();
         let registry = &view.registry;
         let found = findings(&view);
-        assert!(found.iter().all(|it| it.severity == Severity::Remark), "{found:?}");
+        assert!(found.iter().all(|finding| finding.severity == Severity::Remark), "{found:?}");
         assert_eq!(plan(&view), []);
         assert!(registry.nodes.values().all(|node| !node.is_leaving), "a removal hangs");
         assert!(view.spares().count() < registry.replicas);
@@ -177,7 +191,7 @@ fn layout_stays_safe_and_comes_to_rest() {
         [registry.nodes.len(), registry.retired.len(), registry.dropped.len()]
     });
     let [nodes, retired, dropped] =
-        [0, 1, 2].map(|at| counts.iter().map(|it| it[at]).max().unwrap());
+        [0, 1, 2].map(|at| counts.iter().map(|count| count[at]).max().unwrap());
     assert!(
         simulator::has_few_seeds() || nodes >= 80 && retired >= 10 && dropped >= 2,
         "{nodes} {retired} {dropped}"

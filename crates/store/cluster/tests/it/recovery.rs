@@ -24,7 +24,7 @@ async fn health(simulation: &Simulation) -> HealthLevel {
     inspect::cluster(&simulation.network("operator"), &[1, 2, 3].map(addr), None, TIMEOUT)
         .await
         .health
-        .0
+        .level
 }
 
 /// Recovers `survivor`, and starts all three machines, the others with empty disks.
@@ -106,7 +106,8 @@ impl Behind {
         }
         sleep(Duration::from_secs(1)).await;
         let registry = admin.registry();
-        let machine = |node| (1..=6).find(|it| addr(*it).as_str() == registry.nodes[&node].address);
+        let machine =
+            |node| (1..=6).find(|machine| addr(*machine).as_str() == registry.nodes[&node].address);
         let machines: Vec<_> = registry.nodes_of(gid).filter_map(machine).collect();
         simulation.kill(machines[0]).await;
         let master =

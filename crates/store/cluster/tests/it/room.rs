@@ -31,7 +31,11 @@ fn filled(zones: &str, bytes: u64) -> Model {
 }
 
 fn texts(model: &mut Model) -> String {
-    findings(&model.observe()).into_iter().map(|it| it.text).collect::<Vec<_>>().join("\n")
+    findings(&model.observe())
+        .into_iter()
+        .map(|finding| finding.text)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[test]

@@ -76,29 +76,45 @@ impl Storage for SimStorage {
     }
 }
 
-/// The network of the machine with this address, which is what a node there really listens on.
-/// It counts the connections that it opens.
-struct Machine(Arc<dyn Network>, Addr, Arc<AtomicUsize>);
+/// The network of one machine.
+struct Machine {
+    network: Arc<dyn Network>,
+    /// The address that a node on the machine really listens on.
+    addr: Addr,
+    /// Counts the connections that the machine opens.
+    connections: Arc<AtomicUsize>,
+}
+
 /// A listener that reports the address that was asked for.
-struct Bound(Box<dyn Listener>, Addr);
+struct Bound {
+    listener: Box<dyn Listener>,
+    addr: Addr,
+}
 
 impl Network for Machine {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
-        Box::pin(async { Ok(Box::new(Bound(self.0.listen(&self.1).await?, addr.clone())) as _) })
+        Box::pin(async {
+            let listener = self.network.listen(&self.addr).await?;
+            Ok(Box::new(Bound { listener, addr: addr.clone() }) as _)
+        })
     }
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
-        Box::pin(async { self.0.connect(addr).await.inspect(|_| _ = self.2.fetch_add(1, Relaxed)) })
+        Box::pin(async {
+            let connection = self.network.connect(addr).await?;
+            self.connections.fetch_add(1, Relaxed);
+            Ok(connection)
+        })
     }
 }
 
 impl Listener for Bound {
     fn addr(&self) -> Addr {
-        self.1.clone()
+        self.addr.clone()
     }
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>> {
-        self.0.accept()
+        self.listener.accept()
     }
 }
 
@@ -167,7 +183,11 @@ impl Simulation {
             down_after: DOWN_AFTER,
             snapshot_bytes: 64 << 10,
             storage: self.storages.entry(machine).or_default().clone(),
-            network: Arc::new(Machine(network, addr(machine), Arc::clone(&self.connections))),
+            network: Arc::new(Machine {
+                network,
+                addr: addr(machine),
+                connections: Arc::clone(&self.connections),
+            }),
             ..Config::new("")
         }
     }
@@ -265,10 +285,11 @@ impl Simulation {
             let answers = |(group, report): (&GroupId, &cluster::overview::GroupReport)| {
                 report.replicas.keys().copied().eq(view.registry.nodes_of(group.set()))
             };
-            if (view.registry.nodes.len(), view.registry.sets.len()) == (nodes, sets)
+            if view.registry.nodes.len() == nodes
+                && view.registry.sets.len() == sets
                 && view.groups.iter().all(answers)
                 && view.shards.is_some()
-                && findings(&view).iter().all(|it| it.severity == Severity::Remark)
+                && findings(&view).iter().all(|finding| finding.severity == Severity::Remark)
             {
                 return view;
             }

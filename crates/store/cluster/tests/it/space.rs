@@ -77,7 +77,8 @@ async fn start_with_memory(small: u16) -> (Simulation, Client, Arc<AtomicU64>) {
         resident_bytes: Arc::new(move || gauge.load(Relaxed)),
     };
     let (simulation, client) =
-        start_with(|machine, it| it.memory = (machine == small).then(|| limit.clone())).await;
+        start_with(|machine, config| config.memory = (machine == small).then(|| limit.clone()))
+            .await;
     (simulation, client, resident)
 }
 
@@ -206,7 +207,7 @@ async fn node_follows_a_change_of_its_memory_limit() {
         resident_bytes: Arc::new(|| 0),
     };
     let (simulation, client) =
-        start_with(|machine, it| it.memory = (machine == 2).then(|| limit.clone())).await;
+        start_with(|machine, config| config.memory = (machine == 2).then(|| limit.clone())).await;
     for key in 0..30 {
         client.put(key.to_string(), VALUE).await.unwrap();
     }

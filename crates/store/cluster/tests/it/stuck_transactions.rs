@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use cluster::{Txn, health::stuck_transactions, overview::Contact, planner::Severity};
+use cluster::{
+    Txn,
+    health::{OldestPrepared, stuck_transactions},
+    overview::Contact,
+    planner::Severity,
+};
 use protocol::Gid;
 use tokio::time::sleep;
 use txn2pc::{GlobalTxnStatus, ShardId, TxnHandle, TxnId};
@@ -50,7 +55,8 @@ async fn status_names_the_step_that_resolves_a_stuck_transaction() {
     let status = simulation.status().await;
     assert!(status.starts_with("degraded") && status.contains("keys of group 2"), "{status}");
     assert_eq!(simulation.check_stop(1).await, Ok(()), "a locked key keeps no node from stopping");
-    let handle = status.split_once(STEP).unwrap().1.split('`').next().unwrap().parse().unwrap();
+    let (_, after_step) = status.split_once(STEP).unwrap();
+    let handle = after_step.split('`').next().unwrap().parse().unwrap();
     let operator = cluster::Client::connect_over(simulation.network("admin"), "db1:7001").await;
     let outcome = operator.unwrap().transactions().resolve(&handle).await;
     assert_eq!(outcome, Ok(Some(GlobalTxnStatus::Aborted)));
@@ -73,9 +79,10 @@ async fn transaction_is_not_stuck_while_it_is_young_or_its_group_has_just_return
         (LONG_TIME, [up, back, back], false),
     ] {
         view.contacts = view.registry.nodes.keys().copied().zip(contacts).collect();
-        let findings = stuck_transactions(&view, &[Gid(1)], &[(Gid(1), txn.clone(), age)]);
+        let oldest = OldestPrepared { gid: Gid(1), txn: txn.clone(), age };
+        let findings = stuck_transactions(&view, &[Gid(1)], &[oldest]);
         // A remark would leave the store healthy.
-        let is_reported = findings.iter().any(|(severity, _)| *severity > Severity::Remark);
+        let is_reported = findings.iter().any(|finding| finding.severity > Severity::Remark);
         assert_eq!(is_reported, is_stuck, "{age:?}, {contacts:?}");
     }
 }

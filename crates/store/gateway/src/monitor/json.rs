@@ -66,8 +66,8 @@ pub fn reply(node: NodeId, addr: &str, status: &Result<impl Serialize, String>) 
 /// Returns `rows`, and then the object `details` with the verdict of `report`.
 #[must_use]
 pub fn lines(rows: Vec<Value>, mut details: Value, report: &Report) -> String {
-    details["healthy"] = json!(report.health.0 == HealthLevel::Healthy);
-    details["state"] = json!(report.health.0.name());
+    details["healthy"] = json!(report.health.level == HealthLevel::Healthy);
+    details["state"] = json!(report.health.level.name());
     details["summary"] = json!(report.summary());
     rows.into_iter().chain([details]).map(|object| format!("{object}\n")).collect()
 }

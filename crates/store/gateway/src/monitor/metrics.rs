@@ -11,7 +11,7 @@ use cluster::{
     health::{GroupStatus, is_leader},
     probe::{CALL_TIMEOUT, Probe, Replica},
     registry::Registry,
-    tolerance::tolerance,
+    tolerance::{Voter, tolerance},
 };
 use futures_util::future::{join, join_all};
 use paxosrsm::{Codec, memory::MemoryUse, message::NodeStatus, wal};
@@ -108,9 +108,12 @@ fn add_voters_up(
     let Some(membership) = &status.replica.consensus.membership else { return };
 
     let seen = GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))]);
-    let voters: Vec<_> =
-        membership.voters.keys().map(|voter| (*voter, seen.is_working(*voter))).collect();
-    let up = voters.iter().filter(|(_, is_up)| *is_up).count();
+    let voters: Vec<_> = membership
+        .voters
+        .keys()
+        .map(|&node| Voter { node, is_up: seen.is_working(node) })
+        .collect();
+    let up = voters.iter().filter(|voter| voter.is_up).count();
     let help = "Voters that work, as far as this leader knows, including itself.";
     samples.gauge("synod_server_voters_up", help, &[("group", group)], up as f64);
 

@@ -90,7 +90,7 @@ fn print_verdict(report: &Report) -> Result<(), CliError> {
     let parts = if verdict.len() > MAX_WIDTH { usize::MAX } else { 1 };
     let mut lines = verdict.splitn(parts, "; ").chain(report.findings.iter().map(String::as_str));
 
-    let color = if report.health.0 == HealthLevel::Healthy { Color::Green } else { Color::Red };
+    let color = if report.health.level == HealthLevel::Healthy { Color::Green } else { Color::Red };
     let first = wrap("", lines.next().unwrap_or_default());
     output::print_line(colorize(&io::stdout(), color, &first))?;
     for line in lines {
