@@ -29,7 +29,7 @@ async fn start_server(
 }
 
 /// Waits until the primary reports that its backup has the full state, and returns their view.
-async fn wait_for_synced_backup(connections: &Connections) -> Result<View, Box<dyn Error>> {
+async fn wait_for_initialized_backup(connections: &Connections) -> Result<View, Box<dyn Error>> {
     loop {
         let status = connections.view_status().await?;
         if status.is_acknowledged && status.view.backup.is_some() {
@@ -67,8 +67,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     println!("put, in {}", client.view());
 
     // Until the backup has the full state, killing the primary could destroy the only copy.
-    let view = wait_for_synced_backup(&connections).await?;
-    println!("{view}: the backup is synced");
+    let view = wait_for_initialized_backup(&connections).await?;
+    println!("{view}: the backup is initialized");
     client.append(key.clone(), Bytes::from(" morning")).await?;
 
     // Dropping a server stops it like a crash.

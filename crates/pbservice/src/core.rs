@@ -91,9 +91,9 @@ impl Replica {
     /// Returns whether this server is a serving primary whose backup, if any, has the full state.
     /// Reporting this in a ping *acknowledges* the view, which allows the backup's promotion.
     #[must_use]
-    pub fn is_backup_synced(&self) -> bool {
+    pub fn is_backup_initialized(&self) -> bool {
         match &self.role {
-            RoleState::Primary(primary) => primary.is_backup_synced(),
+            RoleState::Primary(primary) => primary.is_backup_initialized(),
             RoleState::Idle | RoleState::Backup(_) => false,
         }
     }
@@ -289,7 +289,7 @@ impl Replica {
     fn become_primary(&mut self, now: Time, old_role: RoleState, fx: &mut Effects<Self>) {
         if self.view.number == FIRST_VIEW && !self.state.is_complete() {
             self.state = State::empty();
-            self.persister.log_init(fx);
+            self.persister.log_empty_start(fx);
         }
 
         // A store is empty in view 1, so existing data means that the view service has forgotten

@@ -369,7 +369,7 @@ pub enum ServerRole {
     /// A primary that has learned that its view has ended, or that the view service has no record
     /// of it. It rejects all client requests.
     Deposed,
-    /// A backup, synced or still receiving the state.
+    /// A backup, initialized or still receiving the state.
     Backup,
 }
 
@@ -524,7 +524,7 @@ pub enum Record {
     /// This incarnation inherits the logged state. The record is durable before its first ping.
     Joined(Incarnation),
     /// This incarnation starts with a complete, empty state.
-    Initialized(Incarnation),
+    StartedEmpty(Incarnation),
     /// This incarnation became a backup and gave up its state. Earlier records are kept until the
     /// new state is complete.
     Wiped(Incarnation),

@@ -19,9 +19,9 @@ use viewservice::{
 #[derive(PartialEq)]
 enum Backup {
     /// The sender is a primary whose backup has the full state.
-    Synced,
+    Initialized,
     /// The sender has no such backup, or is not the primary.
-    NotSynced,
+    Uninitialized,
 }
 
 /// Starts the service from the records on its simulated disk.
@@ -43,7 +43,7 @@ fn ping(runner: &mut ScriptRunner<ViewService>, node: NodeId, view: ViewNum, bac
     let ping = Ping {
         server: MemberAddr { member, addr: format!("host{}:4000", node.0) },
         view,
-        is_backup_synced: backup == Backup::Synced,
+        is_backup_initialized: backup == Backup::Initialized,
         inherited: Vec::new(),
         is_backup_lost: false,
     };
@@ -61,37 +61,37 @@ pub(crate) fn main() {
     start_service(&mut runner);
 
     join(&mut runner, NodeId(1));
-    ping(&mut runner, NodeId(1), ViewNum(0), Backup::NotSynced);
+    ping(&mut runner, NodeId(1), ViewNum(0), Backup::Uninitialized);
     print_step(&mut runner, "the first server to ping becomes primary");
 
     join(&mut runner, NodeId(2));
-    ping(&mut runner, NodeId(2), ViewNum(0), Backup::NotSynced);
+    ping(&mut runner, NodeId(2), ViewNum(0), Backup::Uninitialized);
     print_step(&mut runner, "the second server is idle until the primary adopts view 1");
 
-    ping(&mut runner, NodeId(1), ViewNum(1), Backup::NotSynced);
-    ping(&mut runner, NodeId(1), ViewNum(2), Backup::Synced);
-    print_step(&mut runner, "the primary gets a backup and reports that it is synced");
+    ping(&mut runner, NodeId(1), ViewNum(1), Backup::Uninitialized);
+    ping(&mut runner, NodeId(1), ViewNum(2), Backup::Initialized);
+    print_step(&mut runner, "the primary gets a backup and reports that it is initialized");
 
     runner.crash(SERVICE_NODE, 0);
     start_service(&mut runner);
-    ping(&mut runner, NodeId(2), ViewNum(2), Backup::NotSynced);
+    ping(&mut runner, NodeId(2), ViewNum(2), Backup::Uninitialized);
     print_step(&mut runner, "the service crashed and recovered the view from its log");
 
     join(&mut runner, NodeId(3));
     // Wait out the restart grace period (1 s) and the failure timeout (500 ms).
     for _ in 0..15 {
-        ping(&mut runner, NodeId(2), ViewNum(2), Backup::NotSynced);
+        ping(&mut runner, NodeId(2), ViewNum(2), Backup::Uninitialized);
         runner.wake(SERVICE_NODE, PING_INTERVAL);
     }
-    ping(&mut runner, NodeId(3), ViewNum(0), Backup::NotSynced);
+    ping(&mut runner, NodeId(3), ViewNum(0), Backup::Uninitialized);
     runner.wake(SERVICE_NODE, Duration::from_millis(10));
     // Leave the pings of that wait out of the output.
     runner.take_output();
 
-    ping(&mut runner, NodeId(2), ViewNum(2), Backup::NotSynced);
+    ping(&mut runner, NodeId(2), ViewNum(2), Backup::Uninitialized);
     print_step(&mut runner, "the primary timed out, so the backup takes over");
 
-    ping(&mut runner, NodeId(1), ViewNum(2), Backup::Synced);
+    ping(&mut runner, NodeId(1), ViewNum(2), Backup::Initialized);
     print_step(&mut runner, "the old primary returns and learns the new view");
 
     let view = runner.core(SERVICE_NODE).expect("the service is running").view();

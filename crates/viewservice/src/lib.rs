@@ -31,7 +31,7 @@
 //! - **The primary has the data.** Each primary after the first was primary or backup of the
 //!   previous view, possibly restarted with its disk.
 //! - **No early promotion.** A backup is promoted only after the primary has *acknowledged* the
-//!   view by reporting that the backup is synced.
+//!   view by reporting that the backup is initialized.
 //! - **Restarts are detected.** Each server process gets a unique [`Incarnation`], which supersedes
 //!   older ones of the same node.
 //! - **Durable.** Replies wait for the log, so no view number or incarnation is reused after a
@@ -39,8 +39,8 @@
 //!
 //! # Assumptions
 //!
-//! - A primary sets [`Ping::is_backup_synced`] only when its backup has every acknowledged write.
-//!   From then on it waits for the backup before each reply.
+//! - A primary sets [`Ping::is_backup_initialized`] only when its backup has every acknowledged
+//!   write. From then on it waits for the backup before each reply.
 //! - A server's disk holds the state of every incarnation in [`Ping::inherited`].
 //! - The node id in a connection's handshake is genuine.
 //!

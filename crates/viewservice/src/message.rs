@@ -34,7 +34,7 @@ pub struct Ping {
     pub view: ViewNum,
     /// Set by a primary that has no backup, or whose backup has the full state and must confirm
     /// every further request. This *acknowledges* the view, which allows a failover.
-    pub is_backup_synced: bool,
+    pub is_backup_initialized: bool,
     /// The sender's previous incarnations whose acknowledged writes are on its disk; at most
     /// [`MAX_INHERITED`].
     ///
@@ -65,8 +65,8 @@ impl Ping {
 impl fmt::Debug for Ping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ping {{ {} in {}", self.server, self.view)?;
-        if self.is_backup_synced {
-            write!(f, ", backup synced")?;
+        if self.is_backup_initialized {
+            write!(f, ", backup initialized")?;
         }
         for (index, incarnation) in self.inherited.iter().enumerate() {
             write!(f, "{} {incarnation}", if index == 0 { ", inherits" } else { " and" })?;
@@ -139,7 +139,7 @@ pub struct Status {
     pub view: View,
     /// Whether the primary has pinged with this view's number.
     pub is_adopted: bool,
-    /// Whether the primary has adopted the view and its backup, if any, is synced.
+    /// Whether the primary has adopted the view and its backup, if any, is initialized.
     pub is_acknowledged: bool,
     /// The time since the last view change or service restart.
     pub view_age: Duration,
@@ -218,8 +218,8 @@ impl fmt::Display for Outage {
             }
             Self::Unacknowledged { view, primary, has_lost_state } => write!(
                 f,
-                "view {view} is waiting for primary {primary}, which {} and had not reported a \
-                 synced backup. ",
+                "view {view} is waiting for primary {primary}, which {} and had not reported an \
+                 initialized backup. ",
                 condition(has_lost_state)
             )?,
             Self::NoLiveBackup { view, primary, backup: None, has_lost_state } => write!(

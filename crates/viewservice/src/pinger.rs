@@ -43,8 +43,8 @@ struct InFlight {
 /// What a primary says about its backup in a ping. Other servers send the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackupReport {
-    /// See [`Ping::is_backup_synced`].
-    pub is_synced: bool,
+    /// See [`Ping::is_backup_initialized`].
+    pub is_initialized: bool,
     /// See [`Ping::is_backup_lost`].
     pub is_lost: bool,
 }
@@ -107,7 +107,7 @@ impl Pinger {
         Some(Request::Ping(Ping {
             server: MemberAddr { member, addr: self.addr.clone() },
             view: adopted_view,
-            is_backup_synced: backup.is_synced,
+            is_backup_initialized: backup.is_initialized,
             inherited: self.inherited.clone(),
             is_backup_lost: backup.is_lost,
         }))
@@ -128,7 +128,7 @@ impl Pinger {
             // A late reply to another join attempt. Its incarnation stays unused.
             Reply::Join(_) if self.incarnation.is_some() => PingerEvent::Ignored,
             // Only a service with an outdated log issues a number twice. With its current log, it
-            // would mistake this process for the earlier one, which may be a synced backup.
+            // would mistake this process for the earlier one, which may be an initialized backup.
             Reply::Join(Ok(joined)) if self.inherited.contains(&joined.incarnation) => {
                 self.ping_soon();
                 PingerEvent::Ignored

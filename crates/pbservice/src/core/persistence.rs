@@ -58,8 +58,8 @@ pub(super) struct Persister {
     incarnations: Vec<Incarnation>,
     /// The newest view in the log.
     pub(super) view: ViewNum,
-    /// Whether the state is unchanged since [`Record::Initialized`].
-    is_init_logged: bool,
+    /// Whether the state is unchanged since [`Record::StartedEmpty`].
+    is_empty_start_logged: bool,
     /// Bytes logged since the last checkpoint began.
     bytes_since_checkpoint: usize,
     checkpoint: Option<RunningCheckpoint>,
@@ -85,7 +85,7 @@ impl Persister {
             incarnation: None,
             incarnations: Vec::new(),
             view: ViewNum(0),
-            is_init_logged: false,
+            is_empty_start_logged: false,
             bytes_since_checkpoint: 0,
             checkpoint: None,
             chunk_credit: 0,
@@ -99,12 +99,12 @@ impl Persister {
 
     /// Logs the new incarnation. The first ping is sent only after this record is durable.
     ///
-    /// A new log is initialized with the empty state. If this server is made the first primary and
+    /// A new log begins with the empty state. If this server is made the first primary and
     /// crashes before learning so, its next incarnation can still take over.
     pub(super) fn on_joined(&mut self, incarnation: Incarnation, fx: &mut Effects<Replica>) {
         self.incarnation = Some(incarnation);
         if self.incarnations.is_empty() {
-            self.log_init(fx);
+            self.log_empty_start(fx);
         } else if self.is_durable {
             push_incarnation(&mut self.incarnations, incarnation);
             fx.save(Record::Joined(incarnation));
@@ -112,12 +112,12 @@ impl Persister {
     }
 
     /// Logs that the state is complete and empty, unless the log already says so.
-    pub(super) fn log_init(&mut self, fx: &mut Effects<Replica>) {
-        if !self.is_init_logged
+    pub(super) fn log_empty_start(&mut self, fx: &mut Effects<Replica>) {
+        if !self.is_empty_start_logged
             && let Some(incarnation) = self.reset()
         {
-            fx.save(Record::Initialized(incarnation));
-            self.is_init_logged = true;
+            fx.save(Record::StartedEmpty(incarnation));
+            self.is_empty_start_logged = true;
         }
     }
 
@@ -145,7 +145,7 @@ impl Persister {
     pub(super) fn log_wipe(&mut self, fx: &mut Effects<Replica>) {
         let Some(incarnation) = self.reset() else { return };
         let start_lsn = fx.save(Record::Wiped(incarnation));
-        self.is_init_logged = false;
+        self.is_empty_start_logged = false;
         self.wiped_lsn = Some(start_lsn);
         self.abandoned_bytes += ITEM_OVERHEAD;
 
@@ -269,7 +269,7 @@ impl Persister {
     fn replay(&mut self, lsn: Lsn, record: Record, state: &mut State) {
         match record {
             Record::Joined(incarnation) => push_incarnation(&mut self.incarnations, incarnation),
-            Record::Initialized(incarnation) => {
+            Record::StartedEmpty(incarnation) => {
                 *state = State::empty();
                 self.incarnations = vec![incarnation];
             }
@@ -313,7 +313,7 @@ impl Persister {
     fn save(&mut self, items: Vec<StreamItem>, fx: &mut Effects<Replica>) -> usize {
         let bytes = items.iter().map(StreamItem::size).sum::<usize>();
         self.bytes_since_checkpoint += bytes;
-        self.is_init_logged = false;
+        self.is_empty_start_logged = false;
         fx.save(Record::Items(items));
         bytes
     }
@@ -393,7 +393,7 @@ impl Replica {
         // The log may have kept truncated records, and so begin in the middle of a checkpoint or a
         // transfer. Its last chunk would mark the state as complete without the earlier keys.
         let records = records.into_iter().skip_while(|(_, record)| {
-            !matches!(record, Record::Initialized(_) | Record::Wiped(_) | Record::Checkpoint(_))
+            !matches!(record, Record::StartedEmpty(_) | Record::Wiped(_) | Record::Checkpoint(_))
         });
 
         let mut persister = Persister::new(&config);

@@ -364,7 +364,7 @@ impl Primary {
 
     /// Returns whether the view may be acknowledged, which allows the backup's promotion. The primary
     /// must still serve, and its backup, if any, must have confirmed the full state.
-    pub(super) fn is_backup_synced(&self) -> bool {
+    pub(super) fn is_backup_initialized(&self) -> bool {
         match self.phase {
             Phase::Alone | Phase::Paired => true,
             Phase::Transferring(_) | Phase::FinishingTransfer(_) | Phase::Deposed(_) => false,

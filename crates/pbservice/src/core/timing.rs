@@ -39,7 +39,7 @@ impl Replica {
     fn send_ping(&mut self, now: Time, fx: &mut Effects<Self>) {
         let backup = match &self.role {
             RoleState::Primary(primary) => BackupReport {
-                is_synced: primary.is_backup_synced(),
+                is_initialized: primary.is_backup_initialized(),
                 is_lost: primary.stream.has_timed_out(now),
             },
             RoleState::Idle | RoleState::Backup(_) => BackupReport::default(),

@@ -145,7 +145,7 @@ async fn backup_with_replaced_disk_receives_full_state() {
     cluster.start(NodeId(2)).await;
     // The new incarnation of n2 is the only candidate for backup.
     let has_rejoined = |view: &View| view.number.0 > 2 && view.member_of(NodeId(2)).is_some();
-    let view = cluster.wait_for_view("the new incarnation is synced", has_rejoined).await;
+    let view = cluster.wait_for_view("the new incarnation is initialized", has_rejoined).await;
     assert_eq!(view.primary.expect("a primary").member.node, NodeId(1));
     cluster.kill(NodeId(1));
     cluster.wait_for_members(2, None).await;
@@ -174,7 +174,7 @@ fn records(cluster: &mut TestCluster, node: NodeId) -> Vec<Record> {
     storage.recovered.1.iter().map(read).collect()
 }
 
-/// Joining with a new log and becoming the first primary can each write `Record::Initialized`. A
+/// Joining with a new log and becoming the first primary can each write `Record::StartedEmpty`. A
 /// server that does both writes it once.
 #[tokio::test]
 async fn first_primary_logs_initialization_once() {
@@ -183,12 +183,12 @@ async fn first_primary_logs_initialization_once() {
     let count_inits = |records: &[Record]| records.iter().filter(|record| is_init(record)).count();
     let first = records(&mut cluster, NodeId(1));
     assert_eq!((count_inits(&first), is_init(&first[0])), (1, true), "{first:?}");
-    // The backup's `Initialized` record was truncated when it discarded its empty state.
+    // The backup's `StartedEmpty` record was truncated when it discarded its empty state.
     let second = records(&mut cluster, NodeId(2));
     assert!(!second.iter().any(is_init), "{second:?}");
     cluster.stop_all().await;
 }
 
 fn is_init(record: &Record) -> bool {
-    matches!(record, Record::Initialized(_))
+    matches!(record, Record::StartedEmpty(_))
 }

@@ -70,7 +70,7 @@ fn golden_bytes_of_every_item_and_record() {
     golden.section("records: a version byte, then the record");
     let variants = simulator::variants!(Record:
         "joined" => Record::Joined(_),
-        "initialized" => Record::Initialized(_),
+        "started_empty" => Record::StartedEmpty(_),
         "wiped" => Record::Wiped(_),
         "checkpoint" => Record::Checkpoint(_),
         "items" => Record::Items(_),
@@ -78,7 +78,7 @@ fn golden_bytes_of_every_item_and_record() {
     );
     let incarnation = Incarnation(70_000);
     let records = [
-        Record::Initialized(incarnation),
+        Record::StartedEmpty(incarnation),
         Record::Wiped(incarnation),
         Record::Checkpoint(vec![incarnation, Incarnation(70_000)]),
         Record::Joined(incarnation),
@@ -99,7 +99,7 @@ fn golden_bytes_of_every_item_and_record() {
 #[test]
 fn malformed_or_wrong_version_records_are_rejected() {
     let mut bytes = Vec::new();
-    protocol::record::encode(&Record::Initialized(Incarnation(1)), &mut bytes);
+    protocol::record::encode(&Record::StartedEmpty(Incarnation(1)), &mut bytes);
     assert!(protocol::record::decode::<Record>(&bytes[..bytes.len() - 1]).is_err());
     assert!(protocol::record::decode::<Record>(&[&bytes[..], b"x"].concat()).is_err());
     bytes[0] += 1;

@@ -292,7 +292,7 @@ fn lone_primary() -> Harness {
     })
 }
 
-/// Returns the primary of view 2, whose backup n2 is synced.
+/// Returns the primary of view 2, whose backup n2 is initialized.
 fn paired_primary() -> Harness {
     add_backup(lone_primary())
 }
@@ -309,12 +309,12 @@ fn add_backup(mut harness: Harness) -> Harness {
     simulator::event!(
         "n2 is the backup of view 2, and has acknowledged the last chunk at {last:?}"
     );
-    assert!(harness.core().is_backup_synced());
+    assert!(harness.core().is_backup_initialized());
     harness
 }
 
 /// Returns the backup of view 2 with a complete state: no keys, and session 1.
-fn synced_backup() -> Harness {
+fn initialized_backup() -> Harness {
     simulator::begin_run();
     let mut harness = Harness::new(member(2));
     harness.deliver_view(view(2, &[member(1), member(2)]));

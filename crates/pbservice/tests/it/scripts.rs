@@ -278,7 +278,7 @@ impl PbRunner {
                 let ping = Ping {
                     server,
                     view,
-                    is_backup_synced: false,
+                    is_backup_initialized: false,
                     inherited: vec![],
                     is_backup_lost: false,
                 };

@@ -146,7 +146,7 @@ async fn pair_serves_without_view_service() {
 }
 
 /// Only the link between the servers is cut. The backup is dropped from the view, reappointed
-/// periodically, and synced once the link heals.
+/// periodically, and initialized once the link heals.
 #[tokio::test(start_paused = true)]
 async fn partitioned_pair_keeps_serving_and_resyncs() {
     let (mut cluster, mut client) = pair_with_value().await;
@@ -246,7 +246,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
         cluster.kill(NodeId(victim));
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.start(NodeId(victim)).await;
-        // Wait for a synced backup, or the next crash could destroy the only copy.
+        // Wait for an initialized backup, or the next crash could destroy the only copy.
         cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
         tokio::time::sleep(Duration::from_millis(rng.below(1000))).await;
     }

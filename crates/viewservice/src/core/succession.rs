@@ -25,7 +25,7 @@ pub struct ViewState {
     pub view: View,
     /// Whether the primary has pinged with this view's number.
     pub is_adopted: bool,
-    /// Whether the view is adopted and the backup, if any, is *synced*: it has the full state.
+    /// Whether the view is adopted and the backup, if any, is *initialized*: it has the full state.
     /// Only then may another server become primary.
     pub is_acknowledged: bool,
 }
@@ -68,11 +68,11 @@ impl ViewState {
     /// is ever revoked.
     ///
     /// Only the primary's ping with the current view's number counts. It acknowledges if the backup
-    /// is synced, or if there is none. Returns a record if the state has changed.
+    /// is initialized, or if there is none. Returns a record if the state has changed.
     pub(super) fn record_adoption(&mut self, ping: &Ping) -> Option<Record> {
         let is_current_primary =
             self.view.role(ping.member()) == ViewRole::Primary && ping.view == self.view.number;
-        let acknowledges = ping.is_backup_synced || self.view.backup.is_none();
+        let acknowledges = ping.is_backup_initialized || self.view.backup.is_none();
         if !is_current_primary || self.is_acknowledged || (self.is_adopted && !acknowledges) {
             return None;
         }
@@ -113,8 +113,9 @@ impl ViewState {
         // The primary has restarted with its disk. It has all the data, so it may resume even if
         // the view is not acknowledged.
         if ping.inherits_from(primary.member) {
-            // But a synced backup that kept running is the safer choice: the primary's disk may be
-            // failing, or restored from an old image. The backup takes over at its next ping.
+            // But an initialized backup that kept running is the safer choice: the primary's disk
+            // may be failing, or restored from an old image. The backup takes over at its next
+            // ping.
             if self.is_acknowledged && live_backup.is_some() {
                 return None;
             }
@@ -122,7 +123,8 @@ impl ViewState {
             return Some((ping.server.clone(), backup));
         }
 
-        // The primary has restarted without its data. The backup takes over, if known to be synced.
+        // The primary has restarted without its data. The backup takes over, if known to be
+        // initialized.
         if sender.supersedes(primary.member)
             && self.is_acknowledged
             && let Some(successor) = live_backup

@@ -113,13 +113,13 @@ fn golden_bytes_of_every_message() {
     let minimal = Ping {
         server: server(2, 70_000),
         view: ViewNum(0),
-        is_backup_synced: false,
+        is_backup_initialized: false,
         inherited: Vec::new(),
         is_backup_lost: false,
     };
     let full = Ping {
         view: ViewNum(300),
-        is_backup_synced: true,
+        is_backup_initialized: true,
         inherited: vec![Incarnation(3), Incarnation(400)],
         is_backup_lost: true,
         ..minimal.clone()

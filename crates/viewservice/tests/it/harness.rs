@@ -89,7 +89,13 @@ impl Harness {
         let member = Member { node: node(id), incarnation };
         let server = MemberAddr { member, addr: format!("host{id}:1") };
         let view = ViewNum(view);
-        Ping { server, view, is_backup_synced: false, inherited: Vec::new(), is_backup_lost: false }
+        Ping {
+            server,
+            view,
+            is_backup_initialized: false,
+            inherited: Vec::new(),
+            is_backup_lost: false,
+        }
     }
 
     /// Starts server `id` without state: waits until the id is free, joins and pings. `Ping(0)` in
@@ -117,15 +123,15 @@ impl Harness {
         self.try_ping(ping).expect("ping")
     }
 
-    /// Pings with `view` and reports the backup as synced. From the primary, this acknowledges the
-    /// view, like `Ping(view)` in the 6.824 lab.
+    /// Pings with `view` and reports the backup as initialized. From the primary, this acknowledges
+    /// the view, like `Ping(view)` in the 6.824 lab.
     pub fn ping(&mut self, id: u16, view: u64) -> View {
-        let ping = Ping { is_backup_synced: true, ..self.make_ping(id, view) };
+        let ping = Ping { is_backup_initialized: true, ..self.make_ping(id, view) };
         self.try_ping(ping).expect("ping")
     }
 
-    /// Pings with `view` without reporting the backup as synced.
-    pub fn ping_unsynced(&mut self, id: u16, view: u64) -> View {
+    /// Pings with `view` without reporting the backup as initialized.
+    pub fn ping_uninitialized(&mut self, id: u16, view: u64) -> View {
         let ping = self.make_ping(id, view);
         self.try_ping(ping).expect("ping")
     }

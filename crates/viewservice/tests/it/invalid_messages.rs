@@ -66,7 +66,11 @@ fn join_is_rejected_while_node_id_in_use() {
     harness.advance_ms(1);
     assert_eq!(harness.try_join(2), Ok(Incarnation(3)));
     assert_eq!(harness.try_join(2), Ok(Incarnation(4)), "a repeated join issues another");
-    assert_eq!(harness.ping_unsynced(2, 2).number, ViewNum(2), "a join alone supersedes no member");
+    assert_eq!(
+        harness.ping_uninitialized(2, 2).number,
+        ViewNum(2),
+        "a join alone supersedes no member"
+    );
 }
 
 #[test]

@@ -16,9 +16,9 @@ fn join_reply(incarnation: u64) -> Reply {
     Reply::Join(Ok(JoinReply { incarnation: Incarnation(incarnation) }))
 }
 
-/// Polls as the primary of view 3, whose backup is synced and not lost.
+/// Polls as the primary of view 3, whose backup is initialized and not lost.
 fn poll(pinger: &mut Pinger, now: Time) -> Option<Request> {
-    pinger.poll(now, ViewNum(3), BackupReport { is_synced: true, is_lost: false })
+    pinger.poll(now, ViewNum(3), BackupReport { is_initialized: true, is_lost: false })
 }
 
 /// Returns a pinger that received incarnation 7 at time zero.
@@ -46,7 +46,7 @@ fn joins_then_pings_every_interval() {
         let inherited = vec![Incarnation(4)];
         let view = ViewNum(3);
         let expected =
-            Ping { server, view, is_backup_synced: true, inherited, is_backup_lost: false };
+            Ping { server, view, is_backup_initialized: true, inherited, is_backup_lost: false };
         assert_eq!(poll(&mut pinger, now), Some(Request::Ping(expected)));
         let call = CallId(10 + tick);
         pinger.on_sent(call);

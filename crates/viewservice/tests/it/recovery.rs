@@ -1,9 +1,10 @@
 //! Checkpoints, and restarts of the service and of servers with disks.
 //!
-//! `ping(server, view)` reports the backup as synced, so the primary's ping *acknowledges* the view
-//! and allows a failover; `ping_unsynced(server, view)` pings without that. `run_intervals(n, pings)`
-//! repeats `(server, view)` pings for `n` intervals. `summary()` is `(view, primary, backup)`, with
-//! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
+//! `ping(server, view)` reports the backup as initialized, so the primary's ping *acknowledges* the
+//! view and allows a failover; `ping_uninitialized(server, view)` pings without that.
+//! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. `summary()` is
+//! `(view, primary, backup)`, with 0 for none. `Harness::pair()` starts at `(2, 1, 2)`,
+//! acknowledged.
 
 use protocol::{Lsn, Time};
 use viewservice::{
@@ -30,7 +31,7 @@ fn replay_of_the_log_gives_the_state_before_the_restart() {
     assert_replays(&harness);
     harness.ping(1, 1);
     assert_replays(&harness);
-    harness.ping_unsynced(1, 2);
+    harness.ping_uninitialized(1, 2);
     assert_replays(&harness);
     harness.ping(1, 2);
     assert_replays(&harness);
@@ -65,7 +66,7 @@ fn checkpoint_never_splits_records_of_one_ping() {
         harness.start_empty(2);
         let view = harness.ping(1, 1);
         assert_eq!(view.number.0, 2, "the idle server is appointed at once");
-        harness.ping_unsynced(1, 2);
+        harness.ping_uninitialized(1, 2);
         let disk = harness.disk().to_vec();
         if matches!(disk[0], (_, Record::Checkpoint(_))) {
             checkpoints += 1;
@@ -101,7 +102,7 @@ fn primary_restarted_with_disk_resumes_if_view_is_unacknowledged() {
 }
 
 #[test]
-fn restarted_primary_yields_only_to_live_synced_backup() {
+fn restarted_primary_yields_only_to_live_initialized_backup() {
     for (is_backup_alive, expected) in [(true, 2), (false, 1)] {
         let mut harness = Harness::pair();
         let inherited = vec![harness.member(1).incarnation];
@@ -147,7 +148,7 @@ fn server_does_not_inherit_from_unlisted_incarnation() {
     harness.advance_ms(300);
     harness.start_empty(2);
     let diskless = harness.member(2).incarnation;
-    // The diskless incarnation is synced and then promoted.
+    // The diskless incarnation is initialized and then promoted.
     assert_eq!(harness.settle(&[1, 2]), (1, 2));
     harness.run_intervals(7, &[(2, 2)]);
     assert_eq!(harness.settle(&[2]), (2, 0));
@@ -178,7 +179,7 @@ fn backup_restarted_with_disk_takes_over() {
     assert_eq!(harness.summary(), (3, 2, 0));
     // No takeover from an unacknowledged view.
     let mut harness = Harness::unacknowledged_pair();
-    harness.ping_unsynced(1, 2);
+    harness.ping_uninitialized(1, 2);
     let inherited = harness.member(2).incarnation;
     harness.restart_with_disk(2);
     keep_pinging(&mut harness, inherited);

@@ -1,10 +1,11 @@
 //! View changes in virtual time. Servers ping every 100 ms and are suspected after five missed
 //! pings.
 //!
-//! `ping(server, view)` reports the backup as synced, so the primary's ping *acknowledges* the view
-//! and allows a failover; `ping_unsynced(server, view)` pings without that. `run_intervals(n, pings)`
-//! repeats `(server, view)` pings for `n` intervals. `summary()` is `(view, primary, backup)`, with
-//! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
+//! `ping(server, view)` reports the backup as initialized, so the primary's ping *acknowledges* the
+//! view and allows a failover; `ping_uninitialized(server, view)` pings without that.
+//! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. `summary()` is
+//! `(view, primary, backup)`, with 0 for none. `Harness::pair()` starts at `(2, 1, 2)`,
+//! acknowledged.
 
 use protocol::Time;
 use simulator::assert_choice;
@@ -47,8 +48,8 @@ fn backup_is_appointed_once_primary_adopts_view() {
     harness.start_empty(2);
     for _ in 0..20 {
         harness.advance_ms(100);
-        harness.ping_unsynced(1, 0);
-        harness.ping_unsynced(2, 0);
+        harness.ping_uninitialized(1, 0);
+        harness.ping_uninitialized(2, 0);
         assert_eq!(harness.summary(), (1, 1, 0), "the primary does not know view 1 yet");
     }
     let view = harness.ping(1, 1);
@@ -145,9 +146,9 @@ fn silent_backup_is_dropped_or_replaced() {
 
 #[test]
 fn backup_of_unacknowledged_view_is_not_promoted() {
-    // The primary adopts view 2 and goes silent before its backup is synced.
+    // The primary adopts view 2 and goes silent before its backup is initialized.
     let mut harness = Harness::unacknowledged_pair();
-    harness.ping_unsynced(1, 2);
+    harness.ping_uninitialized(1, 2);
     for _ in 0..15 {
         harness.run_intervals(1, &[(2, 2)]);
         assert_eq!(harness.summary(), (2, 1, 2));
@@ -161,7 +162,8 @@ fn backup_of_unacknowledged_view_is_not_promoted() {
     assert_eq!(harness.summary(), (3, 2, 0), "now the backup is promoted");
 }
 
-/// The late ping says that the backup of an earlier view was synced, which was another one or none.
+/// The late ping says that the backup of an earlier view was initialized, which was another one or
+/// none.
 #[test]
 fn only_a_ping_of_the_primary_in_the_current_view_acknowledges_it() {
     for (server, view) in [(1, 1), (2, 2)] {
@@ -178,7 +180,7 @@ fn only_a_ping_of_the_primary_in_the_current_view_acknowledges_it() {
 #[test]
 fn late_ping_does_not_revoke_an_acknowledgment() {
     let mut harness = Harness::pair();
-    harness.ping_unsynced(1, 2);
+    harness.ping_uninitialized(1, 2);
     assert!(harness.core().state().is_acknowledged);
 }
 
@@ -212,7 +214,7 @@ fn idle_server_never_becomes_primary() {
             if interval % 5 == 0 {
                 harness.start_empty(3);
             } else {
-                harness.ping_unsynced(3, 0);
+                harness.ping_uninitialized(3, 0);
             }
             assert_eq!(harness.summary(), before);
         }
@@ -242,7 +244,7 @@ fn redundant_pings_cause_no_view_change() {
     // All servers ping for ten seconds, some with stale view numbers.
     for round in 0_u64..100 {
         harness.run_intervals(1, &[(1, 2), (2, 2), (3, 0)]);
-        harness.ping_unsynced(2, round % 3);
+        harness.ping_uninitialized(2, round % 3);
         harness.ping(3, round % 3);
         assert_eq!(harness.summary(), (2, 1, 2));
     }
@@ -256,7 +258,7 @@ fn redundant_pings_cause_no_view_change() {
     let mut alone = Harness::new();
     alone.start_empty(1);
     alone.run_intervals(100, &[(1, 1)]);
-    let lost = Ping { is_backup_lost: true, is_backup_synced: true, ..alone.make_ping(1, 1) };
+    let lost = Ping { is_backup_lost: true, is_backup_initialized: true, ..alone.make_ping(1, 1) };
     alone.try_ping(lost).expect("ping");
     assert_eq!(alone.summary(), (1, 1, 0));
     assert!(alone.now > Time::ZERO);

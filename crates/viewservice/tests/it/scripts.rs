@@ -108,14 +108,21 @@ impl Script {
         let member = Member { node: NodeId(server), incarnation };
         let server = MemberAddr { member, addr: format!("h{server}") };
         let view = ViewNum(view);
-        Ping { server, view, is_backup_synced: false, inherited: Vec::new(), is_backup_lost: false }
+        Ping {
+            server,
+            view,
+            is_backup_initialized: false,
+            inherited: Vec::new(),
+            is_backup_lost: false,
+        }
     }
 
     fn send_ping(&mut self, from: u16, ping: Ping) {
         self.runner.inject_request(NodeId(from), SERVICE_NODE, Request::Ping(ping));
     }
 
-    /// Runs `ping SERVER VIEW [synced] [lost] [long-addr] [incarnation=N] [inherits=N] [as=NODE]`.
+    /// Runs
+    /// `ping SERVER VIEW [initialized] [lost] [long-addr] [incarnation=N] [inherits=N] [as=NODE]`.
     fn ping(&mut self, command: &Command) -> Result<(), ScriptError> {
         let mut args = command.consume_args();
         let mut key = |key: &str| -> Result<Option<u64>, ScriptError> {
@@ -135,7 +142,7 @@ impl Script {
         ping.inherited = inherited.map(Incarnation).into_iter().collect();
         while let Some(flag) = args.next_pos() {
             match flag {
-                "synced" => ping.is_backup_synced = true,
+                "initialized" => ping.is_backup_initialized = true,
                 "lost" => ping.is_backup_lost = true,
                 "long-addr" => ping.server.addr = "h".repeat(MAX_ADDR_LEN + 1),
                 other => return Err(format!("unknown flag {other}").into()),

@@ -35,7 +35,7 @@ async fn storage(dir: &Path) -> NodeStorage {
     }
 }
 
-/// A server that only pings and adopts views. It always reports its backup as synced.
+/// A server that only pings and adopts views. It always reports its backup as initialized.
 struct TestServer {
     peers: Peers<Request, Reply>,
     pinger: Pinger,
@@ -66,7 +66,7 @@ impl TestServer {
 
     /// Sends the request that is due, if any, and waits up to one ping interval for the reply.
     async fn step(&mut self) {
-        let backup = BackupReport { is_synced: true, is_lost: false };
+        let backup = BackupReport { is_initialized: true, is_lost: false };
         let Some(request) = self.pinger.poll(self.now(), self.view.number, backup) else {
             return;
         };
@@ -280,7 +280,7 @@ async fn request_must_match_node_of_handshake() {
         let ping = Ping {
             server,
             view,
-            is_backup_synced: false,
+            is_backup_initialized: false,
             inherited: Vec::new(),
             is_backup_lost: false,
         };

@@ -1,6 +1,6 @@
 //! The backup: sender checks, ordering and duplicates of forwards (the primary's batches).
 //!
-//! `synced_backup()` is n2 in view 2 and has the items at positions 1 to 4, so the next is 5.
+//! `initialized_backup()` is n2 in view 2 and has the items at positions 1 to 4, so the next is 5.
 
 use protocol::NodeId;
 use viewservice::{Incarnation, Member, ViewNum};
@@ -15,7 +15,7 @@ fn apply_item(seq: u64, command: Command) -> StreamItem {
 
 #[test]
 fn items_are_applied_once_and_in_order() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     let item = |seq: u64, suffix: &str| apply_item(seq, append("k", suffix));
     assert_eq!(backup.deliver_items(5, vec![item(1, "a"), item(2, "b")]), Ok(Position(6)));
     backup.take_ignored();
@@ -37,7 +37,7 @@ fn items_are_applied_once_and_in_order() {
 
 #[test]
 fn forward_is_accepted_only_from_primary() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     let items = vec![apply_item(1, put("k", "v"))];
     let forward = ForwardBatch { view: ViewNum(2), from: member(1), first: Position(5), items };
 
@@ -68,7 +68,7 @@ fn forward_is_accepted_only_from_primary() {
 
 #[test]
 fn forward_for_another_view_is_rejected() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     backup.deliver_view(view(5, &[member(1), member(2)]));
     let begin = vec![StreamItem::Begin { sessions_opened: 0, clock: 0 }];
     let forward = |number: u64| ForwardBatch {
@@ -91,7 +91,7 @@ fn forward_for_another_view_is_rejected() {
 /// Only this error deposes the old primary.
 #[test]
 fn promoted_backup_rejects_its_old_primary_as_stale() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     backup.deliver_view(view(3, &[member(2)]));
     let stale = ForwardError::StaleView { stale: ViewNum(2), known: ViewNum(3) };
     assert_eq!(backup.deliver_items(5, vec![StreamItem::Probe]), Err(stale));
@@ -143,7 +143,7 @@ fn only_backup_accepts_forwards() {
 
 #[test]
 fn new_view_resets_state_and_stream() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     assert_eq!(backup.deliver_items(5, vec![apply_item(1, put("k", "v"))]), Ok(Position(5)));
     backup.deliver_view(view(3, &[member(1), member(2)]));
     assert!(backup.core().state().is_empty() && !backup.core().state().is_complete());
@@ -160,7 +160,7 @@ fn new_view_resets_state_and_stream() {
 
 #[test]
 fn dropped_backup_discards_state() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     assert_eq!(backup.deliver_items(5, vec![apply_item(1, put("k", "v"))]), Ok(Position(5)));
     backup.deliver_view(view(3, &[member(1)]));
     assert_eq!(backup.core().role(), ServerRole::Idle);
@@ -170,5 +170,5 @@ fn dropped_backup_discards_state() {
     backup.deliver_view(view(4, &[member(2)]));
     assert!(backup.driver.outputs.contains(&Output::MissingState(ViewNum(4))));
     assert_eq!(backup.call(get("k")), Err(RequestError::NotPrimary(ViewNum(4))));
-    assert!(!backup.last_ping().is_backup_synced, "the view is not acknowledged");
+    assert!(!backup.last_ping().is_backup_initialized, "the view is not acknowledged");
 }

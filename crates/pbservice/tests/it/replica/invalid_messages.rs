@@ -1,7 +1,7 @@
 //! Malformed forwards (batches for the backup) that carry the primary's identity. Each is rejected
 //! as a whole.
 //!
-//! `synced_backup()` has the items at positions 1 to 4, so the next is 5.
+//! `initialized_backup()` has the items at positions 1 to 4, so the next is 5.
 
 use protocol::Rng;
 
@@ -42,7 +42,7 @@ fn backup_at(count: usize) -> Harness {
 
 #[test]
 fn out_of_range_positions_are_rejected() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     for first in [0, u64::MAX, u64::MAX - 1] {
         let probes = vec![StreamItem::Probe, StreamItem::Probe];
         assert_eq!(backup.deliver_items(first, probes), Err(ForwardError::Malformed), "{first}");
@@ -59,7 +59,7 @@ fn out_of_range_positions_are_rejected() {
 
 #[test]
 fn stream_must_start_with_begin() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
     for items in [
         vec![],
@@ -266,7 +266,7 @@ fn chunk_limits_are_exact() {
 
 #[test]
 fn one_invalid_item_rejects_entire_forward() {
-    let mut backup = synced_backup();
+    let mut backup = initialized_backup();
     let bad = apply_item(Command::Put(bytes_of_len(MAX_KEY + 1), b("v")));
     let items = vec![apply_item(put("k", "v")), bad, apply_item(put("k", "w"))];
     assert_eq!(backup.deliver_items(5, items), Err(ForwardError::Malformed));

@@ -233,7 +233,7 @@ fn every_backup_log_prefix_recovers_matching_state() {
             }
         }
 
-        assert!(backup.core().state().is_complete() && primary.core().is_backup_synced());
+        assert!(backup.core().state().is_complete() && primary.core().is_backup_initialized());
         assert_every_prefix_recovers(&backup, &history);
     });
 }

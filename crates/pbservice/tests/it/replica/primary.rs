@@ -18,14 +18,14 @@ fn primary_without_backup_waits_for_nothing() {
     let mut primary = lone_primary();
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
     assert_eq!(primary.core().last_position(), Position(0), "no backup would acknowledge a probe");
-    assert!(primary.last_ping().is_backup_synced, "the view must be acknowledged at once");
+    assert!(primary.last_ping().is_backup_initialized, "the view must be acknowledged at once");
 }
 
 #[test]
 fn view_is_acknowledged_exactly_when_the_backup_has_the_last_chunk() {
     let mut primary = lone_primary();
     primary.deliver_view(view(2, &[member(1), member(2)]));
-    assert!(!primary.last_ping().is_backup_synced, "the backup has nothing");
+    assert!(!primary.last_ping().is_backup_initialized, "the backup has nothing");
     // Answer that ping, so that the next one can be sent.
     primary.deliver_view(view(2, &[member(1), member(2)]));
     // The transfer has three items. The backup confirms the last one only when it is repeated.
@@ -33,11 +33,14 @@ fn view_is_acknowledged_exactly_when_the_backup_has_the_last_chunk() {
         primary.advance(FORWARD_BACKOFF);
         let (call, _) = primary.take_forward();
         primary.deliver_forward_reply(call, Ok(ack(up_to)));
-        assert_eq!(primary.core().is_backup_synced(), up_to == 3, "with {up_to} of 3 items");
+        assert_eq!(primary.core().is_backup_initialized(), up_to == 3, "with {up_to} of 3 items");
     }
-    assert_choice(primary.last_ping().is_backup_synced, "a primary pings right after a transfer");
+    assert_choice(
+        primary.last_ping().is_backup_initialized,
+        "a primary pings right after a transfer",
+    );
     primary.advance(viewservice::PING_INTERVAL);
-    assert!(primary.last_ping().is_backup_synced);
+    assert!(primary.last_ping().is_backup_initialized);
 }
 
 #[test]
@@ -147,7 +150,7 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
 
     // The put is acknowledged, but the last chunk is not.
     primary.deliver_forward_reply(call, Ok(ack(3)));
-    assert!(!primary.core().is_backup_synced());
+    assert!(!primary.core().is_backup_initialized());
     let (call, forward) = primary.take_forward();
     assert_eq!(forward.first, Position(4));
 
@@ -179,7 +182,7 @@ fn stale_primary_is_deposed_and_fails_pending_requests() {
     assert_eq!(primary.call(get("k")), Err(RequestError::NotPrimary(ViewNum(3))));
 
     primary.advance(Duration::from_secs(2));
-    assert!(!primary.last_ping().is_backup_synced, "a deposed primary acknowledges its view");
+    assert!(!primary.last_ping().is_backup_initialized, "a deposed primary acknowledges its view");
     assert!(primary.forwards.is_empty() && !primary.last_ping().is_backup_lost);
 
     // Leaving the view discards the state.
@@ -299,7 +302,7 @@ fn backup_is_reported_lost_only_without_progress() {
     // The view service drops the backup, which releases the pending replies.
     primary.deliver_view(view(3, &[member(1)]));
     assert_eq!(primary.reply_to(pending), Some(Ok(ClientReply::Value(Some(b("a"))))));
-    assert!(!primary.last_ping().is_backup_lost && primary.last_ping().is_backup_synced);
+    assert!(!primary.last_ping().is_backup_lost && primary.last_ping().is_backup_initialized);
 
     // Replies for the old stream are ignored.
     let forwards = std::mem::take(&mut primary.forwards);
@@ -324,7 +327,7 @@ fn only_first_primary_may_start_without_state() {
     empty.deliver_view(view(2, &[member(3)]));
     assert!(empty.driver.outputs.contains(&Output::MissingState(ViewNum(2))));
     assert_eq!(empty.call(get("k")), Err(RequestError::NotPrimary(ViewNum(2))));
-    assert!(!empty.last_ping().is_backup_synced);
+    assert!(!empty.last_ping().is_backup_initialized);
 }
 
 #[test]

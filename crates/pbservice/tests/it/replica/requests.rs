@@ -24,7 +24,7 @@ fn only_primary_serves_clients() {
     }
     idle.deliver_view(view(2, &[member(1), member(2)]));
     assert_eq!(idle.call(get("k")), not_primary(2));
-    assert_eq!(synced_backup().call(submit(1, put("k", "v"))), not_primary(2));
+    assert_eq!(initialized_backup().call(submit(1, put("k", "v"))), not_primary(2));
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn transfer_completes_over_slow_link() {
             }
 
             harness.deliver_view(view(2, &[member(1), member(2)]));
-            while !harness.core().is_backup_synced() {
+            while !harness.core().is_backup_initialized() {
                 let (call, forward) = harness.take_forward();
                 let bytes: usize = forward.items.iter().map(StreamItem::size).sum();
                 let latency = Duration::from_millis(10 + (bytes * 1_000 / rate) as u64);

@@ -28,7 +28,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Starts a store in memory, with the primary `n1` and the synced backup `n2`.
+    /// Starts a store in memory, with the primary `n1` and the initialized backup `n2`.
     pub async fn pair(network: Arc<dyn Network>) -> Self {
         let mut cluster = Self::primary_backup(Parts::default().in_memory().network(network)).await;
         cluster.start(NodeId(1)).await;

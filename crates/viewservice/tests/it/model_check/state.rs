@@ -32,7 +32,7 @@ pub struct SimServer {
     /// `incarnations_on_disk` at startup, as reported in pings.
     inherited: Vec<Incarnation>,
     /// Whether this server is a primary whose backup has the full state.
-    is_backup_synced: bool,
+    is_backup_initialized: bool,
 }
 
 impl SimServer {
@@ -60,7 +60,7 @@ pub struct Options {
     /// The service may crash between a decision and its reply. If false, both are one step, so the
     /// same depth covers more view changes.
     pub has_slow_disk: bool,
-    /// Server bug: a primary reports its backup as synced before the transfer.
+    /// Server bug: a primary reports its backup as initialized before the transfer.
     pub acks_early: bool,
     /// Server bug: a restarted server keeps its old incarnation.
     pub reuses_incarnation: bool,
@@ -135,10 +135,10 @@ impl ModelState {
         (process.incarnation == Some(member.incarnation)).then_some((member.node.0, process))
     }
 
-    /// Returns whether `process` could reply to a client now. A synced backup must still be in the
-    /// same view.
+    /// Returns whether `process` could reply to a client now. An initialized backup must still be
+    /// in the same view.
     fn can_serve(&self, node: u16, process: &SimServer) -> bool {
-        let replies_alone = process.view.backup.is_none() || !process.is_backup_synced;
+        let replies_alone = process.view.backup.is_none() || !process.is_backup_initialized;
         let is_backup_in_view = || {
             let backup = self.find_running(process.view.backup.as_ref());
             backup.is_some_and(|(_, backup)| backup.view.number == process.view.number)
@@ -155,12 +155,12 @@ impl ModelState {
         let role = process.view.role(member);
         let inherited = if role == ViewRole::Idle { process.inherited } else { Vec::new() };
         let view = process.view.number;
-        let is_backup_synced = process.is_backup_synced;
+        let is_backup_initialized = process.is_backup_initialized;
         // `is_backup_lost` has the same effect as `is_backup_dead`, which is explored.
         self.sent_pings.insert(Ping {
             server,
             view,
-            is_backup_synced,
+            is_backup_initialized,
             inherited,
             is_backup_lost: false,
         });
@@ -229,7 +229,7 @@ impl ModelState {
             .sent_pings
             .iter()
             .filter(is_from_old_primary)
-            .any(|sent| sent.is_backup_synced || backup.is_none());
+            .any(|sent| sent.is_backup_initialized || backup.is_none());
         if !adopted && !inherits(old) {
             self.violations.insert(ADOPTION);
         }
@@ -248,7 +248,7 @@ impl ModelState {
                 let process = self.server_mut(backup);
                 process.last_write = last_write;
                 process.incarnations_on_disk = process.incarnation.into_iter().collect();
-                self.server_mut(primary).is_backup_synced = true;
+                self.server_mut(primary).is_backup_initialized = true;
                 self.send_ping(primary);
             }
             Step::Write { node } => {
@@ -256,7 +256,7 @@ impl ModelState {
                 let last_acked_write = self.last_acked_write;
                 self.server_mut(node).last_write = last_acked_write;
                 let process = self.server_mut(node).clone();
-                if process.is_backup_synced
+                if process.is_backup_initialized
                     && let Some((backup, _)) = self.find_running(process.view.backup.as_ref())
                 {
                     self.server_mut(backup).last_write = last_acked_write;
@@ -300,7 +300,7 @@ impl ModelState {
     fn adopt(&mut self, node: u16, view: View) {
         let incarnation = self.server_mut(node).incarnation.expect("a member has joined");
         let process = self.server_mut(node);
-        process.is_backup_synced = false;
+        process.is_backup_initialized = false;
         process.view = view;
 
         match process.role(node) {
@@ -319,7 +319,7 @@ impl ModelState {
         let acks_early = self.options.acks_early;
         let process = self.server_mut(node);
         let is_alone = process.view.backup.is_none() && !process.incarnations_on_disk.is_empty();
-        process.is_backup_synced =
+        process.is_backup_initialized =
             process.role(node) == Some(ViewRole::Primary) && (acks_early || is_alone);
         self.send_ping(node);
     }
@@ -420,7 +420,7 @@ impl ModelState {
             let backup = self.find_running(process.view.backup.as_ref());
             if let Some((to, backup)) = backup
                 && process.role(node) == Some(ViewRole::Primary)
-                && !process.is_backup_synced
+                && !process.is_backup_initialized
                 && backup.view == process.view
             {
                 steps.push(Step::Transfer { primary: node, backup: to });

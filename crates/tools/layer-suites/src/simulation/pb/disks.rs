@@ -39,7 +39,7 @@ impl ShadowDisks {
         for (lsn, record) in &durable[first_new..] {
             shadow.upto = *lsn;
             match record {
-                Record::Server(pbservice::Record::Initialized(_)) => {
+                Record::Server(pbservice::Record::StartedEmpty(_)) => {
                     shadow.state = State::empty();
                 }
                 Record::Server(pbservice::Record::Wiped(_)) => {

@@ -218,7 +218,7 @@ fn ping_label(store: &PbStore, ping: &Ping, reply: Option<&Reply>) -> Label {
                 .routine_if(reply.view.number == ping.view)
         }
         Some(reply) => reply_label(reply),
-        None if ping.is_backup_synced => {
+        None if ping.is_backup_initialized => {
             Label::new(Tone::Request, format!("Ping: acknowledge view {}", ping.view))
                 .rule(rules::PROMOTE)
                 .routine_if(!is_awaited)
