@@ -286,7 +286,7 @@ impl<C: Consensus> Replica<C> {
         let entry = &mut self.backlog.entries[0];
 
         // An entry that consensus needs for itself has no commands.
-        if let Some(command) = entry.commands.get(entry.position) {
+        if let Some(command) = entry.commands.get(entry.next_command) {
             // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
@@ -303,13 +303,13 @@ impl<C: Consensus> Replica<C> {
                 let command = command.clone();
                 fx.output_immediately(Output::Executed { index, command, response });
             }
-            entry.position += 1;
+            entry.next_command += 1;
 
             // The reply to the client is among the scheduler's actions.
             self.run_actions(fx);
         }
 
-        let is_complete = |entry: &mut Entry| entry.position == entry.commands.len();
+        let is_complete = |entry: &mut Entry| entry.next_command == entry.commands.len();
         if let Some(entry) = self.backlog.entries.pop_front_if(is_complete) {
             self.on_entry_applied(entry, fx);
         }

@@ -45,7 +45,7 @@ const MAX_CLIENT_ID: u64 = 1 << 62;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct ClientId {
-    /// The position in the order of registration, starting at 1.
+    /// The number in the order of registration, starting at 1.
     pub number: u64,
     /// The random number that the client sent when it registered.
     pub nonce: u64,

@@ -41,7 +41,7 @@ pub fn to_file(upto: Slot, payload: LazySnapshot) -> Bytes {
     file.into()
 }
 
-/// A state machine and the log position it reflects, usually restored from a snapshot.
+/// A state machine and the slots that it reflects, usually restored from a snapshot.
 #[derive(Debug)]
 pub struct Restored<M> {
     /// The state machine.

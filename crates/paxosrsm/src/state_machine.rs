@@ -389,50 +389,50 @@ pub fn fingerprint(previous: u64, bytes: &[u8]) -> u64 {
 #[derive(Debug)]
 pub struct Reader<'a> {
     bytes: &'a Bytes,
-    position: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of `bytes`.
     #[must_use]
     pub fn new(bytes: &'a Bytes) -> Self {
-        Self { bytes, position: 0 }
+        Self { bytes, offset: 0 }
     }
 
     /// Reads one byte.
     pub fn u8(&mut self) -> Option<u8> {
-        let byte = *self.bytes.get(self.position)?;
-        self.position += 1;
+        let byte = *self.bytes.get(self.offset)?;
+        self.offset += 1;
         Some(byte)
     }
 
     /// Reads a little-endian `u64`.
     pub fn u64(&mut self) -> Option<u64> {
-        let end = self.position.checked_add(8)?;
-        let field = self.bytes.get(self.position..end)?;
-        self.position = end;
+        let end = self.offset.checked_add(8)?;
+        let field = self.bytes.get(self.offset..end)?;
+        self.offset = end;
         Some(u64::from_le_bytes(field.try_into().ok()?))
     }
 
     /// Reads a byte string written by [`put_bytes`], without copying it.
     pub fn bytes(&mut self) -> Option<Bytes> {
-        let start = self.position.checked_add(4)?;
+        let start = self.offset.checked_add(4)?;
         let length =
-            u32::from_le_bytes(self.bytes.get(self.position..start)?.try_into().ok()?) as usize;
+            u32::from_le_bytes(self.bytes.get(self.offset..start)?.try_into().ok()?) as usize;
         let end = start.checked_add(length).filter(|end| *end <= self.bytes.len())?;
-        self.position = end;
+        self.offset = end;
         Some(self.bytes.slice(start..end))
     }
 
     /// Returns the unread bytes.
     #[must_use]
     pub fn remaining(self) -> Bytes {
-        self.bytes.slice(self.position..)
+        self.bytes.slice(self.offset..)
     }
 
     /// Returns `value` if all bytes were read.
     pub fn finish<T>(self, value: T) -> Option<T> {
-        (self.position == self.bytes.len()).then_some(value)
+        (self.offset == self.bytes.len()).then_some(value)
     }
 }
 

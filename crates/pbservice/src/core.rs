@@ -20,7 +20,7 @@ use wal::space::WriteBudget;
 use crate::{
     config::Config,
     message::{
-        Digest, EarlyRejection, Ignored, NodeStatus, Output, Position, Record, Reply, Request,
+        Digest, EarlyRejection, Ignored, NodeStatus, OpNum, Output, Record, Reply, Request,
         ServerRole, Status,
     },
     state::{State, TransferProgress},
@@ -36,8 +36,8 @@ const FIRST_VIEW: ViewNum = ViewNum(1);
 enum RoleState {
     Idle,
     Primary(Primary),
-    /// Holds the last stream position received.
-    Backup(Position),
+    /// Holds the last op number received.
+    Backup(OpNum),
 }
 
 /// The I/O-free core of a server, which is the primary, the backup or idle.
@@ -98,22 +98,22 @@ impl Replica {
         }
     }
 
-    /// Returns the last stream position that this server has assigned as primary, or has received
+    /// Returns the last op number that this server has assigned as primary, or has received
     /// as backup.
     #[must_use]
-    pub fn last_position(&self) -> Position {
+    pub fn last_op_num(&self) -> OpNum {
         match &self.role {
-            RoleState::Idle => Position(0),
+            RoleState::Idle => OpNum(0),
             RoleState::Backup(up_to) => *up_to,
             RoleState::Primary(primary) => primary.stream.last(),
         }
     }
 
-    /// Returns the last stream position that this server knows to be at the backup.
+    /// Returns the last op number that this server knows to be at the backup.
     #[must_use]
-    pub fn acked_position(&self) -> Position {
+    pub fn acked_op_num(&self) -> OpNum {
         match &self.role {
-            RoleState::Idle => Position(0),
+            RoleState::Idle => OpNum(0),
             RoleState::Backup(up_to) => *up_to,
             RoleState::Primary(primary) => primary.stream.acked(),
         }
@@ -140,19 +140,19 @@ impl Replica {
             keys: self.state.len() as u64,
             bytes: self.state.bytes() as u64,
             sessions: self.state.sessions().len() as u64,
-            last: self.last_position(),
-            acked: self.acked_position(),
+            last: self.last_op_num(),
+            acked: self.acked_op_num(),
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.budget.is_full(),
         }
     }
 
-    /// Returns a hash of the state, with the view and position that it reflects.
+    /// Returns a hash of the state, with the view and op number that it reflects.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest {
             view: self.view.number,
-            last: self.last_position(),
+            last: self.last_op_num(),
             is_complete: self.state.is_complete(),
             state: self.state.digest(),
         }
@@ -267,7 +267,7 @@ impl Replica {
                 // The local state is from an older view. The primary will send its own.
                 self.persister.retire(&mut self.state);
                 self.persister.log_wipe(fx);
-                self.role = RoleState::Backup(Position(0));
+                self.role = RoleState::Backup(OpNum(0));
             }
             ViewRole::Idle => {
                 if old_role != RoleState::Idle {

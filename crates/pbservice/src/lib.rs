@@ -70,7 +70,7 @@ pub use config::Config;
 pub use core::Replica;
 pub use message::{
     ClientReply, Command, Digest, EarlyRejection, ForwardAck, ForwardBatch, ForwardError, Get,
-    Ignored, MAX_KEY, MAX_VALUE, NodeStatus, OpenSession, Output, Position, Record, Reply, Request,
+    Ignored, MAX_KEY, MAX_VALUE, NodeStatus, OpNum, OpenSession, Output, Record, Reply, Request,
     RequestError, Response, ServerRole, SessionId, SessionRow, Status, StreamItem, Submit,
 };
 pub use sessions::{RequestStatus, SessionTable};

@@ -16,7 +16,7 @@ pub const MAX_VALUE: usize = 1 << 20;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct SessionId {
-    /// The position in the order of opening, starting at 1.
+    /// The number in the order of opening, starting at 1.
     pub number: u64,
     /// The client's random number. It keeps ids distinct if a store that was restored from a copy
     /// issues `number` again.
@@ -95,11 +95,11 @@ pub(crate) const ITEM_OVERHEAD: usize = 48;
 /// cannot overflow.
 const MAX_CLOCK: u64 = u64::MAX / 2;
 
-/// A position in the replication stream of one view, starting at 1.
+/// The number of an item in the replication stream of one view, starting at 1.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Position(pub u64);
+pub struct OpNum(pub u64);
 
 /// An operation or a chunk of the state. The primary sends its backup a sequence of items, the
 /// *replication stream*, and a durable server logs the same items.
@@ -252,9 +252,9 @@ pub struct ForwardBatch {
     pub view: ViewNum,
     /// The primary of that view.
     pub from: Member,
-    /// The position of the first item.
-    pub first: Position,
-    /// The items, at consecutive positions.
+    /// The op number of the first item.
+    pub first: OpNum,
+    /// The items, at consecutive op numbers.
     pub items: Vec<StreamItem>,
 }
 
@@ -268,8 +268,8 @@ impl Immediate for ForwardBatch {
 pub struct ForwardAck {
     /// The view that the stream belongs to.
     pub view: ViewNum,
-    /// The last position that the backup has.
-    pub up_to: Position,
+    /// The last op number that the backup has.
+    pub up_to: OpNum,
 }
 
 /// The reason why a forward was rejected. None of its items were applied.
@@ -390,10 +390,10 @@ pub struct Status {
     pub bytes: u64,
     /// The number of sessions.
     pub sessions: u64,
-    /// The last stream position, assigned (primary) or received (backup).
-    pub last: Position,
-    /// The last position that the backup has acknowledged.
-    pub acked: Position,
+    /// The last op number, assigned (primary) or received (backup).
+    pub last: OpNum,
+    /// The last op number that the backup has acknowledged.
+    pub acked: OpNum,
     /// Whether a record has been waiting too long for the disk.
     pub is_disk_stalled: bool,
     /// Whether the server is out of space. As primary it then refuses all writes but deletes.
@@ -426,8 +426,8 @@ impl From<NodeStatus> for Reply {
 pub struct Digest {
     /// The newest view that the server has adopted.
     pub view: ViewNum,
-    /// The last stream position, assigned (primary) or received (backup).
-    pub last: Position,
+    /// The last op number, assigned (primary) or received (backup).
+    pub last: OpNum,
     /// Whether the server has the complete state.
     pub is_complete: bool,
     /// See [`State::digest`](crate::state::State::digest).
@@ -508,11 +508,11 @@ pub enum Ignored {
     OldView,
     /// The reply belongs to an abandoned call or another view, or has the wrong type.
     StaleReply,
-    /// The backup acknowledged a position outside the primary's queue.
+    /// The backup acknowledged an op number outside the primary's queue.
     InvalidAck,
     /// The forward contains items that were already applied.
     Duplicate,
-    /// The forward starts beyond the next expected position.
+    /// The forward starts beyond the next expected op number.
     Gap,
     /// The request is meant for the view service.
     WrongService,

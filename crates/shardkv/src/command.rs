@@ -175,7 +175,7 @@ pub enum Query {
         shard: ShardId,
         /// The configuration that reassigned the shard.
         config: ConfigNum,
-        /// The position that the copy has reached.
+        /// How far the copy has come.
         from: TransferCursor,
     },
     /// Returns the work that the group's migrator has to do.
@@ -268,7 +268,7 @@ pub struct IncomingShard {
     pub from: Gid,
     /// The old owner's replicas, known even if it has left the cluster.
     pub members: GroupMembers,
-    /// The position that the copy has reached.
+    /// How far the copy has come.
     pub cursor: TransferCursor,
 }
 

@@ -43,7 +43,7 @@ pub enum Phase {
     Incoming {
         /// The configuration that reassigned the shard.
         config: ConfigNum,
-        /// The position that the copy has reached.
+        /// How far the copy has come.
         cursor: TransferCursor,
     },
 }

@@ -27,7 +27,7 @@ const MAX_VERSION: u64 = 1 << 62;
 /// The approximate encoded size of an item in bytes, excluding its key and value.
 const ITEM_OVERHEAD: usize = 24;
 
-/// The position that a copy has reached. Each variant implies that the earlier stages are complete.
+/// How far a copy has come. Each variant implies that the earlier stages are complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TransferCursor {
     /// Nothing has been copied.

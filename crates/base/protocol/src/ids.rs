@@ -1,4 +1,4 @@
-//! Identifiers, log positions and time, as distinct types shared by all crates.
+//! Identifiers, numbers of slots and records, and time, as distinct types shared by all crates.
 
 use std::{fmt, num::ParseIntError, str::FromStr, time::Duration};
 

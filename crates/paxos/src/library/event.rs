@@ -23,8 +23,9 @@ pub enum Event<C> {
     Send(Message),
     /// Apply this command to the state. Every node gets the same commands in the same order.
     Committed {
-        /// The position in the log, to be saved with the state. Indexes grow, but have gaps: an
-        /// index is `slot << 16 | place`, where `place` counts the commands of a slot from 1.
+        /// The command's number in the log, to be saved with the state. Indexes grow, but have
+        /// gaps: an index is `slot << 16 | place`, where `place` counts the commands of a slot from
+        /// 1.
         index: u64,
         /// The command. It shares the memory of its whole batch, so copy what the state keeps.
         command: Bytes,
@@ -89,7 +90,7 @@ pub enum Event<C> {
 /// The state of a [`Node`](crate::Node) or [`RawNode`](crate::raw_node::RawNode), for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The role, leader, ballot, members and progress. Positions are in slots: `index >> 16`.
+    /// The role, leader, ballot, members and progress. Progress is in slots: `index >> 16`.
     pub consensus: Status,
     /// The index of the last command that the program has received.
     pub applied: u64,

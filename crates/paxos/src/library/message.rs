@@ -54,7 +54,7 @@ pub(crate) enum Body {
 pub struct SnapshotChunk {
     /// The index of the last command in the snapshot.
     pub index: u64,
-    /// The position of `data` in the snapshot, in bytes. At 0, discard all earlier chunks.
+    /// The offset of `data` in the snapshot, in bytes. At 0, discard all earlier chunks.
     pub offset: u64,
     /// At most 256 KiB. It is empty only if the whole snapshot is.
     pub data: Bytes,

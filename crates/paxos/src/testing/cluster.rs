@@ -240,12 +240,12 @@ impl Cluster<'_> {
         self.has_recovered() && self.running().all(|i| self.replicas[i].is_settled(&self.world))
     }
 
-    /// Returns the positions of the replicas that are neither lost nor stopped for good.
+    /// Returns the indexes of the replicas that are neither lost nor stopped for good.
     fn running(&self) -> impl Iterator<Item = usize> {
         (0..self.replicas.len()).filter(|i| !self.replicas[*i].is_gone())
     }
 
-    /// Returns the position of a random replica. Prefers those that consider themselves the leader,
+    /// Returns the index of a random replica. Prefers those that consider themselves the leader,
     /// which includes deposed leaders.
     fn pick_replica(&mut self, leader_per_mille: u64) -> usize {
         let running: Vec<_> = self.running().collect();

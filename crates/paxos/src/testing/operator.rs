@@ -195,7 +195,7 @@ impl Task {
     }
 }
 
-/// Returns the position of `node` among the replicas.
+/// Returns the index of `node` among the replicas.
 pub(super) fn index(node: NodeId) -> usize {
     usize::from(node.0) - 1
 }

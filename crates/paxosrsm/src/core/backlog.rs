@@ -55,8 +55,8 @@ pub(super) struct Entry {
     /// The responders of the remaining commands, if this replica has proposed the entry.
     pub(super) responders: vec::IntoIter<Responder>,
     /// The number of commands that are applied.
-    pub(super) position: usize,
-    /// The hash chain up to `position`, once a command is applied.
+    pub(super) next_command: usize,
+    /// The hash chain up to `next_command`, once a command is applied.
     pub(super) hash: Option<u64>,
     pub(super) bytes: usize,
     arrived_at: Time,
@@ -94,7 +94,7 @@ impl Backlog {
 
     /// Returns whether the state has some commands of an entry, but not all.
     pub(super) fn is_within_entry(&self) -> bool {
-        self.entries.front().is_some_and(|entry| entry.position > 0)
+        self.entries.front().is_some_and(|entry| entry.next_command > 0)
     }
 }
 
@@ -118,7 +118,7 @@ impl<C: Consensus> Replica<C> {
         self.backlog.entries.push_back(Entry {
             commands,
             responders: responders.into_iter(),
-            position: 0,
+            next_command: 0,
             hash: None,
             bytes,
             arrived_at: now,

@@ -1,6 +1,6 @@
 //! The backup: applies the primary's operations and state chunks, in order and exactly once.
 //!
-//! These items form a *stream*, numbered by *position* from 1 in each view. They arrive in batches
+//! These items form a *stream*, numbered by *op number* from 1 in each view. They arrive in batches
 //! called *forwards*.
 
 use protocol::{Effects, Responder};
@@ -8,7 +8,7 @@ use protocol::{Effects, Responder};
 use super::{Replica, RoleState, ignore};
 use crate::{
     config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    message::{ForwardAck, ForwardBatch, ForwardError, Ignored, Position, Reply, StreamItem},
+    message::{ForwardAck, ForwardBatch, ForwardError, Ignored, OpNum, Reply, StreamItem},
     state::TransferProgress,
 };
 
@@ -30,7 +30,7 @@ impl Replica {
     }
 
     /// Checks that `forward` comes from this backup's primary in the current view. Returns the last
-    /// position received.
+    /// op number received.
     ///
     /// The sender must be that incarnation, and its node the [caller](Responder::peer). An older view
     /// is stale in any role, because that error deposes the sender. [`ForwardError`] has the other cases.
@@ -38,7 +38,7 @@ impl Replica {
         &mut self,
         responder: &Responder,
         forward: &ForwardBatch,
-    ) -> Result<Position, ForwardError> {
+    ) -> Result<OpNum, ForwardError> {
         if responder.peer() != Some(forward.from.node) {
             return Err(ForwardError::NotFromPrimary);
         }
@@ -63,18 +63,18 @@ impl Replica {
         }
     }
 
-    /// Applies and then logs the items after `up_to`. Returns the new last position, which the role
-    /// holds too.
+    /// Applies and then logs the items after `up_to`. Returns the new last op number, which the
+    /// role holds too.
     ///
     /// A batch that has only old items, or starts after a gap, changes nothing and returns `up_to`.
     /// A batch is rejected as a whole if it is not [well formed](is_well_formed), wherever it starts,
     /// or if its new items are not [in order](Self::are_chunks_in_order).
     fn apply_forward(
         &mut self,
-        up_to: Position,
+        up_to: OpNum,
         forward: ForwardBatch,
         fx: &mut Effects<Self>,
-    ) -> Result<Position, ForwardError> {
+    ) -> Result<OpNum, ForwardError> {
         let ForwardBatch { first, mut items, .. } = forward;
         if !is_well_formed(first, &items) {
             return Err(ForwardError::Malformed);
@@ -88,9 +88,9 @@ impl Replica {
         }
 
         // A repeated forward begins with items that the backup has already. If the backup has
-        // positions up to 4, a forward of 3 to 6 has two such duplicates.
+        // op numbers up to 4, a forward of 3 to 6 has two such duplicates.
         let duplicates = usize::try_from(next - first.0).unwrap_or(usize::MAX).min(items.len());
-        let last = Position(up_to.0 + (items.len() - duplicates) as u64);
+        let last = OpNum(up_to.0 + (items.len() - duplicates) as u64);
         if !self.are_chunks_in_order(up_to, &items[duplicates..]) {
             return Err(ForwardError::Malformed);
         }
@@ -113,17 +113,17 @@ impl Replica {
     /// Returns whether the chunks in `items` continue the transfer without gaps or overlaps.
     ///
     /// A gap would otherwise go unnoticed, because the last chunk marks the state as complete.
-    fn are_chunks_in_order(&self, up_to: Position, items: &[StreamItem]) -> bool {
+    fn are_chunks_in_order(&self, up_to: OpNum, items: &[StreamItem]) -> bool {
         // Skip the stream's initial `Begin`, which `is_well_formed` has checked.
-        let skip = if up_to == Position(0) { 1 } else { 0 };
+        let skip = if up_to == OpNum(0) { 1 } else { 0 };
         let progress = self.state.progress().clone();
         items.iter().skip(skip).try_fold(progress, TransferProgress::advance).is_some()
     }
 }
 
-/// Returns whether a batch is within all limits and, at position 1, starts with
+/// Returns whether a batch is within all limits and, at op number 1, starts with
 /// [`StreamItem::Begin`].
-fn is_well_formed(first: Position, items: &[StreamItem]) -> bool {
+fn is_well_formed(first: OpNum, items: &[StreamItem]) -> bool {
     // Only the last item may take a batch beyond `MAX_BATCH_BYTES`.
     let bytes_before_last: usize = items.iter().rev().skip(1).map(StreamItem::size).sum();
     let is_within_limits = items.len() <= MAX_BATCH_ITEMS
@@ -131,11 +131,11 @@ fn is_well_formed(first: Position, items: &[StreamItem]) -> bool {
         && items.iter().all(StreamItem::is_within_limits);
 
     let has_valid_start = match first {
-        Position(0) => false,
-        Position(1) => matches!(items.first(), Some(StreamItem::Begin { .. })),
+        OpNum(0) => false,
+        OpNum(1) => matches!(items.first(), Some(StreamItem::Begin { .. })),
         _ => true,
     };
-    // The positions of the items must not overflow.
+    // The op numbers of the items must not overflow.
     let has_valid_end = u64::MAX - first.0 > items.len() as u64;
 
     is_within_limits && has_valid_start && has_valid_end

@@ -19,7 +19,7 @@ use crate::{
     config::{FORWARD_BACKOFF, MAX_PENDING_BYTES, MAX_PENDING_REPLIES},
     message::{
         ClientReply, Command, EarlyRejection, ForwardAck, ForwardError, ITEM_OVERHEAD, Ignored,
-        OpenSession, Position, Reply, Request, RequestError, ServerRole, StreamItem, Submit,
+        OpNum, OpenSession, Reply, Request, RequestError, ServerRole, StreamItem, Submit,
     },
     sessions::RequestStatus,
     state::{ApplyOutcome, TransferProgress},
@@ -33,18 +33,18 @@ pub(super) enum Phase {
     /// The state transfer is running. The view is unacknowledged, so the backup cannot be promoted
     /// and replies do not wait.
     Transferring(TransferProgress),
-    /// The last chunk is queued at this position. From now on, replies wait for the backup.
-    FinishingTransfer(Position),
+    /// The last chunk is queued at this op number. From now on, replies wait for the backup.
+    FinishingTransfer(OpNum),
     /// The backup has every write that was acknowledged to a client.
     Paired,
     /// The view has ended, and requests are rejected. Holds the newest known view number.
     Deposed(ViewNum),
 }
 
-/// A reply that waits until the backup has acknowledged `position`.
+/// A reply that waits until the backup has acknowledged `op_num`.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct PendingReply {
-    position: Position,
+    op_num: OpNum,
     responder: Responder,
     reply: Result<ClientReply, RequestError>,
 }
@@ -286,7 +286,7 @@ impl Primary {
         reply: Result<ClientReply, RequestError>,
         fx: &mut Effects<Replica>,
     ) {
-        let pending = PendingReply { position: self.stream.last(), responder, reply };
+        let pending = PendingReply { op_num: self.stream.last(), responder, reply };
         if self.must_wait_for_backup() {
             self.push_pending(pending);
         } else {
@@ -300,11 +300,11 @@ impl Primary {
         matches!(self.phase, Phase::FinishingTransfer(_) | Phase::Paired)
     }
 
-    /// [Removes](Self::pop_pending_if) and sends all pending replies whose position
+    /// [Removes](Self::pop_pending_if) and sends all pending replies whose op number
     /// the backup has acknowledged.
     fn release_acked(&mut self, fx: &mut Effects<Replica>) {
         let up_to = self.stream.acked();
-        while let Some(pending) = self.pop_pending_if(|entry| entry.position <= up_to) {
+        while let Some(pending) = self.pop_pending_if(|entry| entry.op_num <= up_to) {
             fx.reply(pending.responder, Reply::Client(pending.reply));
         }
     }
@@ -341,7 +341,7 @@ impl Primary {
 
     pub(super) fn fork(&self, token: &ForkToken) -> Self {
         let pending = self.pending.iter().map(|entry| PendingReply {
-            position: entry.position,
+            op_num: entry.op_num,
             responder: entry.responder.fork(token),
             reply: entry.reply.clone(),
         });

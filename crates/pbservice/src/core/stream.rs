@@ -9,30 +9,30 @@ use crate::{
         MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_BYTES, MAX_QUEUE_CHUNKS, MAX_QUEUE_ITEMS,
         forward_timeout,
     },
-    message::{Position, StreamItem},
+    message::{OpNum, StreamItem},
 };
 
 /// The result of [`Stream::on_ack`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckResult {
-    /// The position is in range, and the items up to it were dequeued.
+    /// The op number is in range, and the items up to it were dequeued.
     Valid,
-    /// The position is beyond the stream or before an earlier acknowledgment. Nothing changed.
+    /// The op number is beyond the stream or before an earlier acknowledgment. Nothing changed.
     Invalid,
 }
 
-/// The replication stream of one view. Its items have consecutive positions, starting at 1.
+/// The replication stream of one view. Its items have consecutive op numbers, starting at 1.
 ///
 /// Items are sent in batches called *forwards*. At most one forward is in flight, and each starts
-/// after the last acknowledged position.
+/// after the last acknowledged op number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Stream {
     /// The unacknowledged items.
     queue: VecDeque<StreamItem>,
     /// The total size of the items in the queue.
     bytes: usize,
-    /// The last position that the backup has acknowledged.
-    acked: Position,
+    /// The last op number that the backup has acknowledged.
+    acked: OpNum,
     /// The number of items in flight, from the front of the queue.
     sent: usize,
     /// The number of state chunks in the queue.
@@ -52,7 +52,7 @@ impl Stream {
         Self {
             queue: VecDeque::new(),
             bytes: 0,
-            acked: Position(0),
+            acked: OpNum(0),
             sent: 0,
             chunks: 0,
             in_flight: None,
@@ -62,12 +62,12 @@ impl Stream {
         }
     }
 
-    /// Returns the position of the newest item.
-    pub(crate) fn last(&self) -> Position {
-        Position(self.acked.0 + self.queue.len() as u64)
+    /// Returns the op number of the newest item.
+    pub(crate) fn last(&self) -> OpNum {
+        OpNum(self.acked.0 + self.queue.len() as u64)
     }
 
-    pub(crate) fn acked(&self) -> Position {
+    pub(crate) fn acked(&self) -> OpNum {
         self.acked
     }
 
@@ -96,7 +96,7 @@ impl Stream {
         self.queue.len() > self.sent
     }
 
-    /// Appends `item` at the next position.
+    /// Appends `item` at the next op number.
     pub(crate) fn push(&mut self, now: Time, item: StreamItem) {
         if self.queue.is_empty() {
             self.last_progress = now;
@@ -117,9 +117,9 @@ impl Stream {
         self.in_flight.is_some()
     }
 
-    /// Returns the first position and the items of the next forward, or `None` if the queue is
+    /// Returns the first op number and the items of the next forward, or `None` if the queue is
     /// empty.
-    pub(crate) fn next_batch(&mut self) -> Option<(Position, Vec<StreamItem>)> {
+    pub(crate) fn next_batch(&mut self) -> Option<(OpNum, Vec<StreamItem>)> {
         self.batch_bytes = 0;
         let mut items = Vec::new();
         for item in self.queue.iter().take(MAX_BATCH_ITEMS) {
@@ -134,7 +134,7 @@ impl Stream {
         if items.is_empty() {
             return None;
         }
-        Some((Position(self.acked.0 + 1), items))
+        Some((OpNum(self.acked.0 + 1), items))
     }
 
     /// Records the call id of the forward just sent.
@@ -153,7 +153,7 @@ impl Stream {
     }
 
     /// Dequeues the items up to and including `up_to`.
-    pub(crate) fn on_ack(&mut self, now: Time, up_to: Position) -> AckResult {
+    pub(crate) fn on_ack(&mut self, now: Time, up_to: OpNum) -> AckResult {
         if up_to < self.acked || up_to > self.last() {
             return AckResult::Invalid;
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use protocol::{CallId, SeqNum, Time};
 
 use crate::{
-    Position,
+    OpNum,
     config::{BACKUP_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_CHUNKS, MAX_QUEUE_ITEMS},
     core::stream::{AckResult, Stream},
     message::{Command, SessionId, StreamItem},
@@ -35,13 +35,13 @@ fn batch_item_count_is_bounded() {
     ] {
         let mut stream = queue((0..queued).map(|_| StreamItem::Probe));
         let (first, items) = stream.next_batch().expect("a batch");
-        assert_eq!((first, items.len()), (Position(1), sent));
+        assert_eq!((first, items.len()), (OpNum(1), sent));
         assert_eq!(stream.has_unsent(), queued > sent);
     }
 }
 
 #[test]
-fn next_batch_starts_after_acked_position() {
+fn next_batch_starts_after_acked_op_num() {
     let mut stream = queue((0..MAX_BATCH_ITEMS + 5).map(|_| StreamItem::Probe));
     stream.next_batch();
     stream.on_sent(CallId(1));
@@ -50,9 +50,9 @@ fn next_batch_starts_after_acked_position() {
             && stream.finish_call(CallId(1))
             && stream.can_send(Time::ZERO)
     );
-    assert_eq!(stream.on_ack(Time::ZERO, Position(MAX_BATCH_ITEMS as u64)), AckResult::Valid);
+    assert_eq!(stream.on_ack(Time::ZERO, OpNum(MAX_BATCH_ITEMS as u64)), AckResult::Valid);
     let (first, items) = stream.next_batch().expect("a second batch");
-    assert_eq!((first, items.len()), (Position(MAX_BATCH_ITEMS as u64 + 1), 5));
+    assert_eq!((first, items.len()), (OpNum(MAX_BATCH_ITEMS as u64 + 1), 5));
     assert!(!stream.has_unsent());
 }
 
@@ -73,15 +73,15 @@ fn batch_exceeds_byte_limit_by_at_most_one_item() {
 fn ack_outside_queue_is_invalid() {
     let mut stream = queue([StreamItem::Probe, item(10), item(20)]);
     let initial_bytes = stream.bytes();
-    assert_eq!(stream.on_ack(Time::ZERO, Position(2)), AckResult::Valid);
-    assert_eq!((stream.acked(), stream.last()), (Position(2), Position(3)));
+    assert_eq!(stream.on_ack(Time::ZERO, OpNum(2)), AckResult::Valid);
+    assert_eq!((stream.acked(), stream.last()), (OpNum(2), OpNum(3)));
     for invalid in [0, 1, 4, u64::MAX] {
-        assert_eq!(stream.on_ack(Time::ZERO, Position(invalid)), AckResult::Invalid);
-        assert_eq!((stream.acked(), stream.last()), (Position(2), Position(3)));
+        assert_eq!(stream.on_ack(Time::ZERO, OpNum(invalid)), AckResult::Invalid);
+        assert_eq!((stream.acked(), stream.last()), (OpNum(2), OpNum(3)));
     }
-    assert_eq!(stream.on_ack(Time::ZERO, Position(2)), AckResult::Valid, "a duplicate is valid");
+    assert_eq!(stream.on_ack(Time::ZERO, OpNum(2)), AckResult::Valid, "a duplicate is valid");
     assert!(stream.bytes() < initial_bytes);
-    assert_eq!(stream.on_ack(Time::ZERO, Position(3)), AckResult::Valid);
+    assert_eq!(stream.on_ack(Time::ZERO, OpNum(3)), AckResult::Valid);
     assert_eq!(stream.bytes(), 0);
 }
 
@@ -110,7 +110,7 @@ fn queue_bounds_items_and_chunks() {
     assert!(stream.has_chunk() && stream.can_queue_chunk());
     stream.push(Time::ZERO, chunk());
     assert!(!stream.can_queue_chunk());
-    stream.on_ack(Time::ZERO, Position(MAX_QUEUE_CHUNKS as u64));
+    stream.on_ack(Time::ZERO, OpNum(MAX_QUEUE_CHUNKS as u64));
     assert!(!stream.has_chunk() && stream.can_queue_chunk());
 }
 
@@ -125,12 +125,12 @@ fn stream_times_out_without_progress() {
     assert!(!stream.has_timed_out(at(5_000 + timeout)));
     assert!(stream.has_timed_out(at(5_001 + timeout)));
     // Progress restarts the timeout.
-    stream.on_ack(at(5_900), Position(1));
+    stream.on_ack(at(5_900), OpNum(1));
     assert!(!stream.has_timed_out(at(5_900 + timeout)));
     assert!(stream.has_timed_out(at(5_901 + timeout)));
     // A duplicate acknowledgment does not.
-    stream.on_ack(at(6_500), Position(1));
+    stream.on_ack(at(6_500), OpNum(1));
     assert!(stream.has_timed_out(at(5_901 + timeout)));
-    stream.on_ack(at(7_000), Position(2));
+    stream.on_ack(at(7_000), OpNum(2));
     assert!(!stream.has_timed_out(at(100_000)));
 }

@@ -2,9 +2,9 @@
 
 use layer_suites::b;
 use pbservice::{
-    ClientReply, Command, Digest, ForwardAck, ForwardBatch, ForwardError, Get, NodeStatus,
-    OpenSession, Position, Record, Reply, Request, RequestError, Response, ServerRole, SessionId,
-    SessionRow, Status, StreamItem, Submit,
+    ClientReply, Command, Digest, ForwardAck, ForwardBatch, ForwardError, Get, NodeStatus, OpNum,
+    OpenSession, Record, Reply, Request, RequestError, Response, ServerRole, SessionId, SessionRow,
+    Status, StreamItem, Submit,
 };
 use protocol::SeqNum;
 use protocol::{NodeId, codec};
@@ -121,8 +121,8 @@ fn status() -> NodeStatus {
         keys: 1,
         bytes: 2,
         sessions: 3,
-        last: Position(300),
-        acked: Position(4),
+        last: OpNum(300),
+        acked: OpNum(4),
         is_disk_stalled: false,
         is_full: true,
     };
@@ -147,8 +147,7 @@ fn golden_bytes_of_every_message() {
     golden.section("requests");
     let submit = |command| Request::Submit(Submit { session: SESSION, seq: SeqNum(7), command });
     let items = vec![StreamItem::Probe, StreamItem::Begin { sessions_opened: 1, clock: 2 }];
-    let forward =
-        ForwardBatch { view: ViewNum(300), from: member(), first: Position(70_000), items };
+    let forward = ForwardBatch { view: ViewNum(300), from: member(), first: OpNum(70_000), items };
     let mut requests =
         vec![Request::OpenSession(OpenSession { nonce: 0 }), Request::Get(Get { key: b("k") })];
     requests.extend(commands().into_iter().map(submit));
@@ -167,7 +166,7 @@ fn golden_bytes_of_every_message() {
     golden.add_messages(&requests, (name_of, &names[..6]));
 
     golden.section("replies");
-    let digest = Digest { view: ViewNum(300), last: Position(9), is_complete: true, state: 7 };
+    let digest = Digest { view: ViewNum(300), last: OpNum(9), is_complete: true, state: 7 };
     let stale = ForwardError::StaleView { stale: ViewNum(300), known: ViewNum(301) };
     let replies = [
         Reply::Client(Ok(ClientReply::SessionOpened(SESSION))),
@@ -185,7 +184,7 @@ fn golden_bytes_of_every_message() {
         Reply::Client(Err(RequestError::NoSpace(NodeId(1)))),
         Reply::Status(Box::new(status())),
         Reply::Digest(digest),
-        Reply::Forward(Ok(ForwardAck { view: ViewNum(300), up_to: Position(70_001) })),
+        Reply::Forward(Ok(ForwardAck { view: ViewNum(300), up_to: OpNum(70_001) })),
         Reply::Forward(Err(stale)),
         Reply::Forward(Err(ForwardError::NotBackup)),
         Reply::Forward(Err(ForwardError::NotFromPrimary)),

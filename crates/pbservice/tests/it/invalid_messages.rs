@@ -11,7 +11,7 @@ use net::{
     limits::{MAX_CLIENT_FRAME, MAX_PEER_FRAME},
 };
 use pbservice::{
-    Command, ForwardAck, ForwardBatch, ForwardError, MAX_KEY, MAX_VALUE, Position, Reply, Request,
+    Command, ForwardAck, ForwardBatch, ForwardError, MAX_KEY, MAX_VALUE, OpNum, Reply, Request,
     RequestError, ServerRole, SessionId, StreamItem, Submit,
     internals::MAX_BATCH_ITEMS,
     server::{PEER_SERVICE, SERVICE},
@@ -207,7 +207,7 @@ async fn forged_forward_is_rejected() {
     let mut fixture = Fixture::new().await;
     let view = fixture.cluster.view_status().await.view;
     let primary = view.primary.as_ref().expect("a primary").member;
-    let position = fixture.cluster.pb_status(2).await.last;
+    let op_num = fixture.cluster.pb_status(2).await.last;
     let put = StreamItem::Apply {
         session: SessionId::lowest(1),
         seq: SeqNum(1_000),
@@ -216,7 +216,7 @@ async fn forged_forward_is_rejected() {
     let forged = ForwardBatch {
         view: view.number,
         from: primary,
-        first: Position(position.0 + 1),
+        first: OpNum(op_num.0 + 1),
         items: vec![put.clone()],
     };
     let n2 = NodeId(2);
@@ -262,7 +262,7 @@ async fn forged_forward_is_rejected() {
         "the role is checked before the sender",
     );
 
-    // The right sender and position, but over a limit.
+    // The right sender and op number, but over a limit.
     let large =
         |command| StreamItem::Apply { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
@@ -276,10 +276,10 @@ async fn forged_forward_is_rejected() {
         let forward = ForwardBatch { items, ..forged.clone() };
         assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::Malformed));
     }
-    let forward = ForwardBatch { first: Position(0), ..forged.clone() };
+    let forward = ForwardBatch { first: OpNum(0), ..forged.clone() };
     assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::Malformed));
-    // A forward after a gap has no effect and returns the last position.
-    let forward = ForwardBatch { first: Position(position.0 + 9), ..forged };
+    // A forward after a gap has no effect and returns the last op number.
+    let forward = ForwardBatch { first: OpNum(op_num.0 + 9), ..forged };
     let result = as_primary.call(n2, forward).await.expect("call").expect("accepted");
     assert_eq!(result, ForwardAck { view: known, up_to: fixture.cluster.pb_status(2).await.last });
     fixture.assert_healthy().await;

@@ -2,7 +2,7 @@
 //! server.
 //!
 //! A *forward* is a batch of items that the primary sends to its backup. Items are numbered by
-//! *position*, from 1 in each view.
+//! *op number*, from 1 in each view.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ use viewservice::{
 
 use layer_suites::b;
 use pbservice::{
-    ClientReply, Command, Config, ForwardAck, ForwardBatch, ForwardError, Get, Ignored,
-    OpenSession, Output, Position, Record, Replica, Reply, Request, RequestError, SessionId,
-    StreamItem, Submit,
+    ClientReply, Command, Config, ForwardAck, ForwardBatch, ForwardError, Get, Ignored, OpNum,
+    OpenSession, Output, Record, Replica, Reply, Request, RequestError, SessionId, StreamItem,
+    Submit,
 };
 use protocol::SeqNum;
 
@@ -172,12 +172,12 @@ impl Harness {
         self.reply_to(request_id).expect("the reply must not wait")
     }
 
-    /// Delivers `forward` over a connection from `peer`. Returns the acknowledged position.
+    /// Delivers `forward` over a connection from `peer`. Returns the acknowledged op number.
     fn deliver_forward(
         &mut self,
         peer: Option<NodeId>,
         forward: ForwardBatch,
-    ) -> Result<Position, ForwardError> {
+    ) -> Result<OpNum, ForwardError> {
         let view = forward.view;
         let sent_id = self.driver.submit(peer, Request::Forward(forward));
         self.run_until_idle();
@@ -192,14 +192,10 @@ impl Harness {
         }
     }
 
-    /// Delivers `items`, starting at position `first`, from n1 as the primary of view 2.
-    fn deliver_items(
-        &mut self,
-        first: u64,
-        items: Vec<StreamItem>,
-    ) -> Result<Position, ForwardError> {
+    /// Delivers `items`, starting at op number `first`, from n1 as the primary of view 2.
+    fn deliver_items(&mut self, first: u64, items: Vec<StreamItem>) -> Result<OpNum, ForwardError> {
         let forward =
-            ForwardBatch { view: ViewNum(2), from: member(1), first: Position(first), items };
+            ForwardBatch { view: ViewNum(2), from: member(1), first: OpNum(first), items };
         self.deliver_forward(Some(NodeId(1)), forward)
     }
 
@@ -221,7 +217,7 @@ impl Harness {
     fn ack_all_forwards(&mut self) {
         while !self.forwards.is_empty() {
             let (call, forward) = self.take_forward();
-            let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
+            let up_to = OpNum(forward.first.0 + forward.items.len() as u64 - 1);
             self.deliver_forward_reply(call, Ok(ForwardAck { view: forward.view, up_to }));
         }
     }
@@ -305,7 +301,7 @@ fn add_backup(mut harness: Harness) -> Harness {
         harness.deliver_view(view(2, &[member(1), member(2)]));
         harness.ack_all_forwards();
     });
-    let last = harness.core().last_position();
+    let last = harness.core().last_op_num();
     simulator::event!(
         "n2 is the backup of view 2, and has acknowledged the last chunk at {last:?}"
     );
@@ -322,7 +318,7 @@ fn initialized_backup() -> Harness {
     let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
     let sessions = StreamItem::Sessions { rows: Vec::new(), up_to: None };
     let items = vec![begin, keys, sessions, StreamItem::OpenSession { nonce: 0, evict: None }];
-    assert_eq!(harness.deliver_items(1, items), Ok(Position(4)));
+    assert_eq!(harness.deliver_items(1, items), Ok(OpNum(4)));
     assert!(harness.core().state().is_complete());
     harness
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use layer_suites::simulation::pb::Node;
 use pbservice::{
-    Config, ForwardAck, ForwardBatch, ForwardError, Ignored, Position, Reply, Request, SessionId,
+    Config, ForwardAck, ForwardBatch, ForwardError, Ignored, OpNum, Reply, Request, SessionId,
     StreamItem,
 };
 use protocol::SeqNum;
@@ -220,8 +220,8 @@ impl PbRunner {
             Ok(args.take_key(key).map_or(Ok(0), str::parse)?)
         };
         let view = ViewNum(key("view")?);
-        let first = Position(key("first")?);
-        let up_to = Position(key("up_to")?);
+        let first = OpNum(key("first")?);
+        let up_to = OpNum(key("up_to")?);
         let claimed_sender = args.take_key("by").map(parse_member).transpose()?;
 
         let mut next_arg =
@@ -415,7 +415,7 @@ fn abbreviate(text: &str) -> String {
         (", nonce: 0 }", ")"),
         ("nonce: 0, ", ""),
         ("SeqNum(", "("),
-        ("Position(", "("),
+        ("OpNum(", "("),
         ("(b\"", "(\""),
         (" b\"", " \""),
     ] {

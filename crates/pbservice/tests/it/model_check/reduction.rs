@@ -122,7 +122,7 @@ impl ModelState {
     fn has_new_items(&self, forward: &ForwardBatch, to: NodeId) -> bool {
         self.processes.iter().filter(|process| process.is_up && process.node == to).any(|process| {
             let core = process.core();
-            let received = core.last_position();
+            let received = core.last_op_num();
             let up_to = forward.first.0 + forward.items.len() as u64 - 1;
             forward.view > core.view().number
                 || forward.view == core.view().number

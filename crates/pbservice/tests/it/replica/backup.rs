@@ -1,6 +1,6 @@
 //! The backup: sender checks, ordering and duplicates of forwards (the primary's batches).
 //!
-//! `initialized_backup()` is n2 in view 2 and has the items at positions 1 to 4, so the next is 5.
+//! `initialized_backup()` is n2 in view 2 and has the items at op numbers 1 to 4, so the next is 5.
 
 use protocol::NodeId;
 use viewservice::{Incarnation, Member, ViewNum};
@@ -17,21 +17,21 @@ fn apply_item(seq: u64, command: Command) -> StreamItem {
 fn items_are_applied_once_and_in_order() {
     let mut backup = initialized_backup();
     let item = |seq: u64, suffix: &str| apply_item(seq, append("k", suffix));
-    assert_eq!(backup.deliver_items(5, vec![item(1, "a"), item(2, "b")]), Ok(Position(6)));
+    assert_eq!(backup.deliver_items(5, vec![item(1, "a"), item(2, "b")]), Ok(OpNum(6)));
     backup.take_ignored();
     // An exact duplicate, an overlapping batch, and an old batch.
-    assert_eq!(backup.deliver_items(5, vec![item(1, "a"), item(2, "b")]), Ok(Position(6)));
-    assert_eq!(backup.deliver_items(6, vec![item(2, "b"), item(3, "c")]), Ok(Position(7)));
-    assert_eq!(backup.deliver_items(5, vec![item(1, "a")]), Ok(Position(7)));
+    assert_eq!(backup.deliver_items(5, vec![item(1, "a"), item(2, "b")]), Ok(OpNum(6)));
+    assert_eq!(backup.deliver_items(6, vec![item(2, "b"), item(3, "c")]), Ok(OpNum(7)));
+    assert_eq!(backup.deliver_items(5, vec![item(1, "a")]), Ok(OpNum(7)));
     assert_eq!(backup.core().state().get(b"k"), Some(&b("abc")));
     backup.assert_ignored(&[Ignored::Duplicate; 3]);
     // A gap.
-    assert_eq!(backup.deliver_items(9, vec![item(5, "e")]), Ok(Position(7)));
+    assert_eq!(backup.deliver_items(9, vec![item(5, "e")]), Ok(OpNum(7)));
     backup.assert_ignored(&[Ignored::Gap]);
-    // Empty batches, at the next position and after a gap.
-    assert_eq!(backup.deliver_items(8, vec![]), Ok(Position(7)));
-    assert_eq!(backup.deliver_items(80, vec![]), Ok(Position(7)));
-    assert_eq!(backup.deliver_items(8, vec![item(4, "d")]), Ok(Position(8)));
+    // Empty batches, at the next op number and after a gap.
+    assert_eq!(backup.deliver_items(8, vec![]), Ok(OpNum(7)));
+    assert_eq!(backup.deliver_items(80, vec![]), Ok(OpNum(7)));
+    assert_eq!(backup.deliver_items(8, vec![item(4, "d")]), Ok(OpNum(8)));
     assert_eq!(backup.core().state().get(b"k"), Some(&b("abcd")));
 }
 
@@ -39,7 +39,7 @@ fn items_are_applied_once_and_in_order() {
 fn forward_is_accepted_only_from_primary() {
     let mut backup = initialized_backup();
     let items = vec![apply_item(1, put("k", "v"))];
-    let forward = ForwardBatch { view: ViewNum(2), from: member(1), first: Position(5), items };
+    let forward = ForwardBatch { view: ViewNum(2), from: member(1), first: OpNum(5), items };
 
     // A client, another server, this server itself.
     for peer in [None, Some(NodeId(3)), Some(NodeId(2))] {
@@ -62,7 +62,7 @@ fn forward_is_accepted_only_from_primary() {
     }
     assert_eq!(backup.core().state().get(b"k"), None);
 
-    assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward), Ok(Position(5)));
+    assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward), Ok(OpNum(5)));
     assert_eq!(backup.core().state().get(b"k"), Some(&b("v")));
 }
 
@@ -74,7 +74,7 @@ fn forward_for_another_view_is_rejected() {
     let forward = |number: u64| ForwardBatch {
         view: ViewNum(number),
         from: member(1),
-        first: Position(1),
+        first: OpNum(1),
         items: begin.clone(),
     };
     let stale = ForwardError::StaleView { stale: ViewNum(4), known: ViewNum(5) };
@@ -85,7 +85,7 @@ fn forward_for_another_view_is_rejected() {
     backup.deliver_view(view(5, &[member(1), member(2)]));
     assert_choice(backup.pings.len() > pings, "a forward of a newer view causes a ping at once");
     assert_eq!(backup.core().state().progress(), &pbservice::TransferProgress::start());
-    assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward(5)), Ok(Position(1)));
+    assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward(5)), Ok(OpNum(1)));
 }
 
 /// Only this error deposes the old primary.
@@ -102,8 +102,8 @@ fn durable_backup_logs_each_acknowledged_item_once() {
     let mut backup = simulator::untraced(|| Harness::durable(member(2), 1 << 20, Vec::new()));
     backup.deliver_view(view(2, &[member(1), member(2)]));
     let items = [StreamItem::Begin { sessions_opened: 1, clock: 1 }, apply_item(1, put("k", "v"))];
-    assert_eq!(backup.deliver_items(1, items[..1].to_vec()), Ok(Position(1)));
-    assert_eq!(backup.deliver_items(1, items.to_vec()), Ok(Position(2)));
+    assert_eq!(backup.deliver_items(1, items[..1].to_vec()), Ok(OpNum(1)));
+    assert_eq!(backup.deliver_items(1, items.to_vec()), Ok(OpNum(2)));
     let logged = backup.disk.into_iter().flat_map(|(_, record)| match record {
         Record::Items(items) => items,
         _ => Vec::new(),
@@ -114,8 +114,7 @@ fn durable_backup_logs_each_acknowledged_item_once() {
 #[test]
 fn only_backup_accepts_forwards() {
     let begin = vec![StreamItem::Begin { sessions_opened: 0, clock: 0 }];
-    let forward =
-        ForwardBatch { view: ViewNum(2), from: member(1), first: Position(1), items: begin };
+    let forward = ForwardBatch { view: ViewNum(2), from: member(1), first: OpNum(1), items: begin };
 
     let mut idle = Harness::new(member(3));
     assert_eq!(
@@ -144,24 +143,24 @@ fn only_backup_accepts_forwards() {
 #[test]
 fn new_view_resets_state_and_stream() {
     let mut backup = initialized_backup();
-    assert_eq!(backup.deliver_items(5, vec![apply_item(1, put("k", "v"))]), Ok(Position(5)));
+    assert_eq!(backup.deliver_items(5, vec![apply_item(1, put("k", "v"))]), Ok(OpNum(5)));
     backup.deliver_view(view(3, &[member(1), member(2)]));
     assert!(backup.core().state().is_empty() && !backup.core().state().is_complete());
-    assert_eq!(backup.core().last_position(), Position(0));
-    assert_eq!(backup.core().acked_position(), Position(0));
+    assert_eq!(backup.core().last_op_num(), OpNum(0));
+    assert_eq!(backup.core().acked_op_num(), OpNum(0));
     let forward = |first, items| ForwardBatch { view: ViewNum(3), from: member(1), first, items };
-    // Positions do not carry over from the previous view.
-    let continuation = forward(Position(6), vec![apply_item(2, put("k", "w"))]);
-    assert_eq!(backup.deliver_forward(Some(NodeId(1)), continuation), Ok(Position(0)));
+    // Op numbers do not carry over from the previous view.
+    let continuation = forward(OpNum(6), vec![apply_item(2, put("k", "w"))]);
+    assert_eq!(backup.deliver_forward(Some(NodeId(1)), continuation), Ok(OpNum(0)));
     backup.assert_ignored(&[Ignored::Gap]);
-    let new_stream = forward(Position(1), vec![StreamItem::Begin { sessions_opened: 1, clock: 2 }]);
-    assert_eq!(backup.deliver_forward(Some(NodeId(1)), new_stream), Ok(Position(1)));
+    let new_stream = forward(OpNum(1), vec![StreamItem::Begin { sessions_opened: 1, clock: 2 }]);
+    assert_eq!(backup.deliver_forward(Some(NodeId(1)), new_stream), Ok(OpNum(1)));
 }
 
 #[test]
 fn dropped_backup_discards_state() {
     let mut backup = initialized_backup();
-    assert_eq!(backup.deliver_items(5, vec![apply_item(1, put("k", "v"))]), Ok(Position(5)));
+    assert_eq!(backup.deliver_items(5, vec![apply_item(1, put("k", "v"))]), Ok(OpNum(5)));
     backup.deliver_view(view(3, &[member(1)]));
     assert_eq!(backup.core().role(), ServerRole::Idle);
     assert!(!backup.core().state().is_complete());

@@ -1,7 +1,7 @@
 //! Malformed forwards (batches for the backup) that carry the primary's identity. Each is rejected
 //! as a whole.
 //!
-//! `initialized_backup()` has the items at positions 1 to 4, so the next is 5.
+//! `initialized_backup()` has the items at op numbers 1 to 4, so the next is 5.
 
 use protocol::Rng;
 
@@ -34,14 +34,14 @@ fn backup_at(count: usize) -> Harness {
     let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
     let sessions = StreamItem::Sessions { rows: Vec::new(), up_to: None };
     let items = [begin, keys, sessions, StreamItem::OpenSession { nonce: 0, evict: None }];
-    for (position, item) in (1..).zip(items).take(count) {
-        assert_eq!(harness.deliver_items(position, vec![item]), Ok(Position(position)));
+    for (op_num, item) in (1..).zip(items).take(count) {
+        assert_eq!(harness.deliver_items(op_num, vec![item]), Ok(OpNum(op_num)));
     }
     harness
 }
 
 #[test]
-fn out_of_range_positions_are_rejected() {
+fn out_of_range_op_nums_are_rejected() {
     let mut backup = initialized_backup();
     for first in [0, u64::MAX, u64::MAX - 1] {
         let probes = vec![StreamItem::Probe, StreamItem::Probe];
@@ -50,11 +50,11 @@ fn out_of_range_positions_are_rejected() {
     assert_eq!(backup.deliver_items(u64::MAX, vec![]), Err(ForwardError::Malformed));
     assert_eq!(
         backup.deliver_items(u64::MAX - 9, vec![StreamItem::Probe]),
-        Ok(Position(4)),
+        Ok(OpNum(4)),
         "only a gap"
     );
     backup.assert_ignored(&[Ignored::Gap]);
-    assert_eq!(backup.deliver_items(5, vec![StreamItem::Probe]), Ok(Position(5)));
+    assert_eq!(backup.deliver_items(5, vec![StreamItem::Probe]), Ok(OpNum(5)));
 }
 
 #[test]
@@ -132,11 +132,11 @@ fn out_of_order_chunks_are_rejected() {
     ];
 
     let mut backup = backup_at(0);
-    for (position, (valid, invalid)) in (1..).zip(steps) {
+    for (op_num, (valid, invalid)) in (1..).zip(steps) {
         let before = backup.core().state().clone();
         for chunk in invalid {
             assert_eq!(
-                backup.deliver_items(position, vec![chunk.clone()]),
+                backup.deliver_items(op_num, vec![chunk.clone()]),
                 Err(ForwardError::Malformed),
                 "{chunk:?}"
             );
@@ -148,8 +148,8 @@ fn out_of_order_chunks_are_rejected() {
         }
 
         assert_eq!(
-            backup.deliver_items(position, vec![valid.clone()]),
-            Ok(Position(position)),
+            backup.deliver_items(op_num, vec![valid.clone()]),
+            Ok(OpNum(op_num)),
             "{valid:?}"
         );
     }
@@ -158,14 +158,14 @@ fn out_of_order_chunks_are_rejected() {
     assert_eq!((backup.core().state().len(), backup.core().state().sessions().len()), (4, 3));
 }
 
-/// Asserts that a backup at `position` rejects `bad` without effect and then accepts `good`.
-fn assert_limit(position: usize, limit: &str, good: Vec<StreamItem>, bad: Vec<StreamItem>) {
-    let mut backup = backup_at(position);
+/// Asserts that a backup at `op_num` rejects `bad` without effect and then accepts `good`.
+fn assert_limit(op_num: usize, limit: &str, good: Vec<StreamItem>, bad: Vec<StreamItem>) {
+    let mut backup = backup_at(op_num);
     let before = backup.core().state().clone();
-    let next = position as u64 + 1;
+    let next = op_num as u64 + 1;
     assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
     simulator::assert_same!(backup.core().state(), &before, "{limit}: nothing has changed");
-    let up_to = Position(position as u64 + good.len() as u64);
+    let up_to = OpNum(op_num as u64 + good.len() as u64);
     assert_eq!(backup.deliver_items(next, good), Ok(up_to), "{limit}");
 }
 
@@ -180,9 +180,9 @@ fn batch_and_command_limits_are_exact() {
     // A put whose key and value have `bytes` bytes together.
     let filler = |bytes: usize| apply_item(Command::Put(b("k"), bytes_of_len(bytes - 1)));
 
-    // The stream position at which the state is complete and session 1 is open.
+    // The op number at which the state is complete and session 1 is open.
     let after_transfer = 4;
-    for (position, limit, good, bad) in [
+    for (op_num, limit, good, bad) in [
         (after_transfer, "items", probes(MAX_BATCH_ITEMS), probes(MAX_BATCH_ITEMS + 1)),
         (
             after_transfer,
@@ -213,7 +213,7 @@ fn batch_and_command_limits_are_exact() {
             vec![apply_item(Command::Delete(bytes_of_len(MAX_KEY + 1)))],
         ),
     ] {
-        assert_limit(position, limit, good, bad);
+        assert_limit(op_num, limit, good, bad);
     }
 }
 
@@ -224,11 +224,11 @@ fn chunk_limits_are_exact() {
     let rows =
         |count: u64| StreamItem::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
 
-    // The stream positions after which each kind of chunk is valid.
+    // The op numbers after which each kind of chunk is valid.
     let at_start = 0;
     let in_keys = 1;
     let in_sessions = 2;
-    for (position, limit, good, bad) in [
+    for (op_num, limit, good, bad) in [
         (
             in_keys,
             "a pair in a chunk",
@@ -260,7 +260,7 @@ fn chunk_limits_are_exact() {
             vec![StreamItem::Begin { sessions_opened: u64::MAX, clock: 1 }],
         ),
     ] {
-        assert_limit(position, limit, good, bad);
+        assert_limit(op_num, limit, good, bad);
     }
 }
 
@@ -271,7 +271,7 @@ fn one_invalid_item_rejects_entire_forward() {
     let items = vec![apply_item(put("k", "v")), bad, apply_item(put("k", "w"))];
     assert_eq!(backup.deliver_items(5, items), Err(ForwardError::Malformed));
     assert_eq!(backup.core().state().get(b"k"), None);
-    assert_eq!(backup.core().last_position(), Position(4));
+    assert_eq!(backup.core().last_op_num(), OpNum(4));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn random_forwards_never_crash_backup() {
         backup.deliver_view(view(2, &[member(1), member(2)]));
 
         for _ in 0..40 {
-            let received = backup.core().last_position();
+            let received = backup.core().last_op_num();
             let next = received.0 + 1;
             let before = backup.core().state().clone();
             let near = next.saturating_sub(2) + rng.below(5);

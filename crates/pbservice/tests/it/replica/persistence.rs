@@ -154,8 +154,8 @@ fn backup_applies_items_before_it_logs_them() {
         StreamItem::Keys { pairs: Vec::new(), up_to: None },
         StreamItem::Sessions { rows: Vec::new(), up_to: None },
     ];
-    let forward = ForwardBatch { view: ViewNum(2), from: member(2), first: Position(1), items };
-    assert_eq!(server.deliver_forward(Some(NodeId(2)), forward), Ok(Position(3)));
+    let forward = ForwardBatch { view: ViewNum(2), from: member(2), first: OpNum(1), items };
+    assert_eq!(server.deliver_forward(Some(NodeId(2)), forward), Ok(OpNum(3)));
     assert!(!server.truncations.is_empty(), "the old copy is kept beside a complete state");
 }
 
@@ -342,7 +342,7 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
 
     let deliver = |server: &mut Harness, first, items| {
         let view = server.core().view().number;
-        let forward = ForwardBatch { view, from: member(2), first: Position(first), items };
+        let forward = ForwardBatch { view, from: member(2), first: OpNum(first), items };
         server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
     };
 
@@ -423,7 +423,7 @@ fn old_copy_is_not_logged_again_without_space_for_it() {
             StreamItem::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
         let items = vec![StreamItem::Begin { sessions_opened: 1, clock: 1 }, keys];
         let forward =
-            ForwardBatch { view: ViewNum(number), from: member(2), first: Position(1), items };
+            ForwardBatch { view: ViewNum(number), from: member(2), first: OpNum(1), items };
         server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
     }
     simulator::assert_same!(server.core().last_complete_state(), Some(&old_copy));

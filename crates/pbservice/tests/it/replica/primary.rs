@@ -10,14 +10,14 @@ use pbservice::{
 };
 
 fn ack(up_to: u64) -> ForwardAck {
-    ForwardAck { view: ViewNum(2), up_to: Position(up_to) }
+    ForwardAck { view: ViewNum(2), up_to: OpNum(up_to) }
 }
 
 #[test]
 fn primary_without_backup_waits_for_nothing() {
     let mut primary = lone_primary();
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
-    assert_eq!(primary.core().last_position(), Position(0), "no backup would acknowledge a probe");
+    assert_eq!(primary.core().last_op_num(), OpNum(0), "no backup would acknowledge a probe");
     assert!(primary.last_ping().is_backup_initialized, "the view must be acknowledged at once");
 }
 
@@ -65,7 +65,7 @@ fn write_is_answered_exactly_when_the_backup_has_it() {
     assert_eq!(answered(&primary), [false; 3]);
     let (call, _) = primary.take_forward();
     primary.deliver_forward_reply(call, Ok(ack(4)));
-    assert_eq!(answered(&primary), [true, false, false], "the writes are at positions 4 to 6");
+    assert_eq!(answered(&primary), [true, false, false], "the writes are at op numbers 4 to 6");
     primary.ack_all_forwards();
     assert_eq!(answered(&primary), [true; 3]);
 }
@@ -152,7 +152,7 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
     primary.deliver_forward_reply(call, Ok(ack(3)));
     assert!(!primary.core().is_backup_initialized());
     let (call, forward) = primary.take_forward();
-    assert_eq!(forward.first, Position(4));
+    assert_eq!(forward.first, OpNum(4));
 
     primary.deliver_forward_reply(call, Ok(ack(4)));
     assert_eq!(primary.core().role(), ServerRole::PairedPrimary, "the backup has the last chunk");
@@ -204,7 +204,7 @@ fn deposed_primary_resumes_if_still_primary() {
     // The interrupted put was applied, so its retry is a duplicate.
     assert_eq!(primary.call(submit(1, put("k", "v"))), Ok(ClientReply::Applied(Response::Written)));
     let (_, forward) = primary.take_forward();
-    assert_eq!((forward.view, forward.first), (ViewNum(3), Position(1)));
+    assert_eq!((forward.view, forward.first), (ViewNum(3), OpNum(1)));
 }
 
 #[test]
@@ -236,18 +236,18 @@ fn other_error_is_retried_after_backoff() {
 
 #[test]
 fn out_of_range_ack_is_ignored() {
-    // Only positions 3 (already acknowledged) and 4 (the put) would be valid.
+    // Only op numbers 3 (already acknowledged) and 4 (the put) would be valid.
     for up_to in [6, 99, u64::MAX, 0, 2] {
         let mut primary = paired_primary();
-        let acked = primary.core().acked_position();
+        let acked = primary.core().acked_op_num();
         let write = primary.send(submit(1, put("k", "v")));
         let (call, forward) = primary.take_forward();
-        assert_eq!(forward.first, Position(4), "the transfer took three positions");
+        assert_eq!(forward.first, OpNum(4), "the transfer took three op numbers");
         primary.take_ignored();
         primary.deliver_forward_reply(call, Ok(ack(up_to)));
         primary.assert_ignored(&[Ignored::InvalidAck]);
         assert_eq!(primary.reply_to(write), None);
-        assert_eq!(primary.core().acked_position(), acked);
+        assert_eq!(primary.core().acked_op_num(), acked);
         // The forward is retried, and a valid acknowledgment completes the write.
         primary.advance(FORWARD_BACKOFF);
         primary.ack_all_forwards();

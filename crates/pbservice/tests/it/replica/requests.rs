@@ -95,7 +95,7 @@ fn get_after_failed_forward_waits_for_retry() {
     assert!(second.first == first.first && second.items.starts_with(&first.items));
     assert_choice(second.items == first.items, "a get adds no probe to unsent items");
     assert_eq!(primary.reply_to(read), None);
-    let up_to = Position(second.first.0 + second.items.len() as u64 - 1);
+    let up_to = OpNum(second.first.0 + second.items.len() as u64 - 1);
     primary.deliver_forward_reply(retry, Ok(ForwardAck { view: second.view, up_to }));
     assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(b("v"))))));
 }

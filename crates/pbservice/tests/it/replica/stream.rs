@@ -76,7 +76,7 @@ fn transfer_completes_over_slow_link() {
                         "{rate} B/s, values of {size} bytes"
                     );
                 }
-                let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
+                let up_to = OpNum(forward.first.0 + forward.items.len() as u64 - 1);
                 harness.deliver_forward_reply(call, Ok(ForwardAck { view: forward.view, up_to }));
             }
         }
@@ -106,7 +106,7 @@ fn get_is_not_released_by_earlier_repeated_forward() {
     primary.advance(BACKUP_TIMEOUT);
     let (call, _) = primary.take_forward();
     let read = primary.send(get("k"));
-    let up_to = Position(first.first.0 + 7);
+    let up_to = OpNum(first.first.0 + 7);
     primary.deliver_forward_reply(call, Ok(ForwardAck { view: first.view, up_to }));
     assert_eq!(primary.reply_to(read), None);
     primary.ack_all_forwards();

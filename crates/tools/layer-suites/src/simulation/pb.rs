@@ -206,7 +206,7 @@ impl SystemUnderTest for PbStore {
                 format!(
                     "{:?} {:?} {:?}",
                     server.view(),
-                    (server.last_position(), server.acked_position()),
+                    (server.last_op_num(), server.acked_op_num()),
                     server.state()
                 )
             }
@@ -240,8 +240,8 @@ impl SystemUnderTest for PbStore {
                 let name = server
                     .member()
                     .map_or("an unregistered server".into(), |member| member.to_string());
-                let last = server.last_position();
-                let forwarded = server.acked_position();
+                let last = server.last_op_num();
+                let forwarded = server.acked_op_num();
                 let completeness =
                     if server.state().is_complete() { "complete" } else { "incomplete" };
                 format!(
@@ -414,8 +414,8 @@ fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica
 
 /// Checks that `backup` has acknowledged the whole stream, and has the state of `primary`.
 fn check_caught_up(primary: &Replica, backup: &Replica) -> CheckResult {
-    let last = primary.last_position();
-    if primary.acked_position() != last || backup.last_position() != last {
+    let last = primary.last_op_num();
+    if primary.acked_op_num() != last || backup.last_op_num() != last {
         return Err("the backup has not caught up".into());
     }
     if backup.state() != primary.state() {

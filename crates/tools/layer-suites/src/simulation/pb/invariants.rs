@@ -6,8 +6,8 @@
 //! - **Durability:** replies depend only on durable state, and a restart recovers that state.
 //! - **No lost writes:** a server that is or may become the primary has every acknowledged write.
 //! - **Single primary:** a primary serves no request that arrived after its successor took over.
-//! - **Stream agreement:** a stream position always holds the same item, and the backup is never
-//!   ahead. At equal positions both servers have the same state, as far as it is transferred.
+//! - **Stream agreement:** an op number always names the same item, and the backup is never
+//!   ahead. At equal op numbers both servers have the same state, as far as it is transferred.
 //! - **Valid role:** no server is given a role that it cannot fill.
 //! - **Bounded queues:** a server's queues stay within their limits.
 
@@ -17,7 +17,7 @@ mod succession;
 use std::collections::BTreeMap;
 
 use pbservice::{
-    ClientReply, ForwardError, Position, Replica, RequestError, ServerRole, SessionId, State,
+    ClientReply, ForwardError, OpNum, Replica, RequestError, ServerRole, SessionId, State,
     StreamItem,
 };
 use protocol::{NodeId, SeqNum, Time};
@@ -34,10 +34,10 @@ struct ObservedServer {
     member: Option<Member>,
     view: ViewNum,
     role: ServerRole,
-    /// The last position of the server's stream.
-    last_position: Position,
-    /// The last position that the server's backup has acknowledged.
-    acked_position: Position,
+    /// The last op number of the server's stream.
+    last_op_num: OpNum,
+    /// The last op number that the server's backup has acknowledged.
+    acked_op_num: OpNum,
     /// The latest view in which the server was the backup, and so received a state transfer.
     last_backup_view: ViewNum,
 }
@@ -188,7 +188,7 @@ impl PbChecker {
             && lacks_request(state, session, seq)
         {
             return Err(format!(
-                "durability: {node} acknowledged position {} of view {}, which its disk lacks",
+                "durability: {node} acknowledged op number {} of view {}, which its disk lacks",
                 ack.up_to.0, ack.view
             ));
         }
@@ -254,14 +254,14 @@ impl PbChecker {
             member: server.member(),
             view: number,
             role,
-            last_position: server.last_position(),
-            acked_position: server.acked_position(),
+            last_op_num: server.last_op_num(),
+            acked_op_num: server.acked_op_num(),
             last_backup_view,
         };
         let has_advanced = before.is_none_or(|old| {
             old.view != number
-                || old.last_position != observed.last_position
-                || old.acked_position != observed.acked_position
+                || old.last_op_num != observed.last_op_num
+                || old.acked_op_num != observed.acked_op_num
         });
         self.servers.insert(node, observed);
 
@@ -292,7 +292,7 @@ impl PbChecker {
         self.primary_terms.push(PrimaryTerm { view: view.number, member, started_at: now });
         if let Some(before) = before
             && before.role == ServerRole::Backup
-            && self.streams.last_chunk(before.view) == Some(before.last_position)
+            && self.streams.last_chunk(before.view) == Some(before.last_op_num)
         {
             probes.hit("backup promoted right after the last chunk");
         }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use pbservice::{
-    ForwardBatch, Position, Replica, ServerRole, SessionId, State, StreamItem, TransferProgress,
+    ForwardBatch, OpNum, Replica, ServerRole, SessionId, State, StreamItem, TransferProgress,
     internals::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
 };
 use protocol::{NodeId, SeqNum};
@@ -46,33 +46,31 @@ impl StreamEntry {
 /// The replication streams of all views.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
-    entries: BTreeMap<(ViewNum, Position), StreamEntry>,
-    last_chunks: BTreeMap<ViewNum, Position>,
-    /// The forwards that contained a chunk, by their first position.
-    chunk_forwards: BTreeSet<(ViewNum, Position)>,
+    entries: BTreeMap<(ViewNum, OpNum), StreamEntry>,
+    last_chunks: BTreeMap<ViewNum, OpNum>,
+    /// The forwards that contained a chunk, by their first op number.
+    chunk_forwards: BTreeSet<(ViewNum, OpNum)>,
     /// The total size of all forwarded items.
     pub(super) bytes: u64,
 }
 
 impl Streams {
-    /// Records a forward and checks that it agrees with earlier forwards of the same positions.
+    /// Records a forward and checks that it agrees with earlier forwards of the same op numbers.
     pub(super) fn check_forward(
         &mut self,
         forward: &ForwardBatch,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let view = forward.view;
-        for (position, item) in (forward.first.0..).map(Position).zip(&forward.items) {
+        for (op_num, item) in (forward.first.0..).map(OpNum).zip(&forward.items) {
             self.bytes += item.size() as u64;
             let entry = StreamEntry::of(item);
-            let first_entry = *self.entries.entry((view, position)).or_insert(entry);
+            let first_entry = *self.entries.entry((view, op_num)).or_insert(entry);
             if entry != first_entry {
-                return Err(format!(
-                    "stream agreement: {position:?} of view {view} became {item:?}"
-                ));
+                return Err(format!("stream agreement: {op_num:?} of view {view} became {item:?}"));
             }
             if is_last_chunk(item) {
-                self.last_chunks.insert(view, position);
+                self.last_chunks.insert(view, op_num);
             }
         }
 
@@ -84,24 +82,20 @@ impl Streams {
         Ok(())
     }
 
-    /// Returns the position of the final chunk of this view's state transfer, once it was sent.
-    pub(super) fn last_chunk(&self, view: ViewNum) -> Option<Position> {
+    /// Returns the op number of the final chunk of this view's state transfer, once it was sent.
+    pub(super) fn last_chunk(&self, view: ViewNum) -> Option<OpNum> {
         self.last_chunks.get(&view).copied()
     }
 
-    /// Returns the last client request at or before position `upto`.
-    pub(super) fn last_request(
-        &self,
-        view: ViewNum,
-        upto: Position,
-    ) -> Option<(SessionId, SeqNum)> {
-        let before = self.entries.range((view, Position(0))..=(view, upto));
+    /// Returns the last client request at or before op number `upto`.
+    pub(super) fn last_request(&self, view: ViewNum, upto: OpNum) -> Option<(SessionId, SeqNum)> {
+        let before = self.entries.range((view, OpNum(0))..=(view, upto));
         before.rev().find_map(|(_, entry)| entry.request)
     }
 }
 
 pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult {
-    let items = server.last_position().0 - server.acked_position().0;
+    let items = server.last_op_num().0 - server.acked_op_num().0;
     let queued = server.memory_bytes() - server.state().bytes();
     if items > MAX_QUEUE_ITEMS as u64 + SLACK_ITEMS {
         return Err(format!("bounded queues: {node} has {items} items queued"));
@@ -137,15 +131,15 @@ pub(super) fn check_pair_agrees(
         return Ok(());
     }
 
-    let at_primary = primary.last_position();
-    let at_backup = backup.last_position();
+    let at_primary = primary.last_op_num();
+    let at_backup = backup.last_op_num();
     if at_backup > at_primary {
         return Err(format!(
             "stream agreement: in view {} the backup has {at_backup:?}, the primary {at_primary:?}",
             view.number
         ));
     }
-    if at_backup < at_primary || at_backup == Position(0) {
+    if at_backup < at_primary || at_backup == OpNum(0) {
         return Ok(());
     }
     check_states_match(primary.state(), backup.state()).map_err(|reason| {
