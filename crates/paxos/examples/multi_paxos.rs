@@ -217,7 +217,7 @@ impl Node {
 
     /// Proposes in every slot that earlier leaders left undecided, because delivery stops at a gap.
     fn lead(&mut self, mut leader: Leader, fx: &mut Effects<Self>) {
-        for slot in self.chosen_log.committed().0..leader.adopted_end().0 {
+        for slot in self.chosen_log.committed().0..leader.reproposal_end().0 {
             // Where a promise reported a vote, `propose` takes its value and not the no-op (P2c).
             let proposal = leader.propose(Slot(slot), Value::Noop);
             broadcast(&self.group, &proposal, fx);

@@ -336,7 +336,7 @@ impl TxnScheduler {
         self.decisions.forget(id);
 
         // Usually the locks were released when the decision arrived. They are still held if the
-        // transaction had another prepared shard here at that time, or was adopted again since.
+        // transaction had another prepared shard here at that time, or was taken on again since.
         if self.stuck.is_tracked(id) && cx.participant.intents(id).next().is_none() {
             self.release(cx, id);
         }

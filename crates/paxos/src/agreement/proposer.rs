@@ -105,9 +105,11 @@ impl Candidate {
         self.membership.is_quorum(|acceptor| self.reported.get(&acceptor) == Some(&Slot::END))
     }
 
-    /// Ends phase 1. The leader adopts the highest vote in each slot that no promise calls committed.
+    /// Ends phase 1. In each slot that no promise calls committed, the leader must *repropose* the
+    /// value of the highest vote.
     ///
-    /// Its [`adopted_end`](Leader::adopted_end) is the first slot after all committed and adopted ones.
+    /// Its [`reproposal_end`](Leader::reproposal_end) is the first slot after all committed slots
+    /// and all reproposals.
     ///
     /// # Panics
     ///
@@ -115,13 +117,15 @@ impl Candidate {
     #[must_use]
     pub fn into_leader(mut self) -> Leader {
         assert!(self.has_won(), "ballot {} lacks the promises of a quorum", self.ballot);
-        let adopted = self.highest.split_off(&self.start);
+        let to_repropose = self.highest.split_off(&self.start);
         Leader {
             ballot: self.ballot,
             membership: self.membership,
             start: self.start,
-            adopted_end: adopted.last_key_value().map_or(self.start, |(slot, _)| slot.next()),
-            adopted,
+            reproposal_end: to_repropose
+                .last_key_value()
+                .map_or(self.start, |(slot, _)| slot.next()),
+            to_repropose,
             open: BTreeMap::new(),
             chosen: RangeSet::new(),
         }
@@ -141,8 +145,8 @@ impl Candidate {
 
 /// A proposer whose ballot a quorum has promised.
 ///
-/// Each slot from `start` on is free or `adopted` at first, `open` once it has a proposal, and
-/// `chosen` once a quorum has voted for that proposal.
+/// Each slot from `start` on is free or in `to_repropose` at first, `open` once it has a proposal,
+/// and `chosen` once a quorum has voted for that proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Leader {
     ballot: Ballot,
@@ -150,9 +154,9 @@ pub struct Leader {
     /// Lower slots are committed on some node, and get no further proposal.
     start: Slot,
     /// The end of the slots in which a lower ballot may have chosen a value.
-    adopted_end: Slot,
+    reproposal_end: Slot,
     /// The highest votes of phase 1, in the slots that have no proposal yet.
-    adopted: BTreeMap<Slot, Proposal>,
+    to_repropose: BTreeMap<Slot, Proposal>,
     /// The proposals that are not chosen yet.
     open: BTreeMap<Slot, OpenProposal>,
     chosen: RangeSet<Slot>,
@@ -167,17 +171,18 @@ struct OpenProposal {
 }
 
 impl Leader {
-    /// Phase 2a: proposes the value that phase 1 adopted for `slot`, or else `value` (P2c).
+    /// Phase 2a: proposes the value that phase 1 found for `slot`, or else `value` (P2c).
     ///
-    /// The slot is then open, and no longer adopted. It has no votes yet, not even this node's own.
+    /// The slot is then open, and no longer waits for a reproposal. It has no votes yet, not even
+    /// this node's own.
     ///
     /// # Panics
     ///
     /// Unless the leader [can propose](Self::can_propose) in `slot`. Also for a membership that would
-    /// not be alone, or that would precede an adopted value without being adopted itself.
+    /// not be alone, or that would precede a reproposal without being one itself.
     pub fn propose(&mut self, slot: Slot, value: Value) -> Proposal {
         self.assert_can_propose(slot, &value);
-        let value = self.adopted.remove(&slot).map_or(value, |vote| vote.value);
+        let value = self.to_repropose.remove(&slot).map_or(value, |vote| vote.value);
         let proposal = Proposal { ballot: self.ballot, slot, value };
         let open = OpenProposal { proposal: proposal.clone(), voters: BTreeSet::new() };
         self.open.insert(slot, open);
@@ -187,8 +192,8 @@ impl Leader {
     /// Checks all conditions under which [`propose`](Self::propose) panics.
     fn assert_can_propose(&self, slot: Slot, value: &Value) {
         assert!(self.can_propose(slot), "ballot {} cannot propose in slot {slot}", self.ballot);
-        if value.is_membership() && !self.adopted.contains_key(&slot) {
-            assert!(slot >= self.adopted_end, "{value:?} precedes an adopted value");
+        if value.is_membership() && !self.to_repropose.contains_key(&slot) {
+            assert!(slot >= self.reproposal_end, "{value:?} precedes a reproposal");
             assert!(self.is_alone(slot), "slots are open beside {value:?}");
         }
     }
@@ -202,7 +207,7 @@ impl Leader {
             && !self.open.contains_key(&slot)
             && !self.has_chosen(slot)
             && !self.is_changing()
-            && (!self.has_adopted_membership(slot) || self.is_alone(slot))
+            && (!self.must_repropose_membership(slot) || self.is_alone(slot))
     }
 
     /// Returns whether all slots below `slot` are decided, and no other is open.
@@ -255,7 +260,7 @@ impl Leader {
     pub fn skip_committed(&mut self, committed: Slot) {
         if committed > self.watermark().slots.end {
             self.start = committed;
-            self.adopted = self.adopted.split_off(&committed);
+            self.to_repropose = self.to_repropose.split_off(&committed);
             self.open = self.open.split_off(&committed);
             self.chosen.remove(Slot(0)..committed);
         }
@@ -296,8 +301,8 @@ impl Leader {
 
     /// Returns whether phase 1 has found a membership in `slot` that is not proposed yet.
     #[must_use]
-    pub fn has_adopted_membership(&self, slot: Slot) -> bool {
-        self.adopted.get(&slot).is_some_and(|vote| vote.value.is_membership())
+    pub fn must_repropose_membership(&self, slot: Slot) -> bool {
+        self.to_repropose.get(&slot).is_some_and(|vote| vote.value.is_membership())
     }
 
     /// Returns the membership whose voters count.
@@ -306,15 +311,15 @@ impl Leader {
         &self.membership
     }
 
-    /// Returns the slots with an adopted value that is not proposed yet, in order.
-    pub fn adopted_slots(&self) -> impl ExactSizeIterator<Item = Slot> {
-        self.adopted.keys().copied()
+    /// Returns the slots whose value has yet to be reproposed, in order.
+    pub fn slots_to_repropose(&self) -> impl ExactSizeIterator<Item = Slot> {
+        self.to_repropose.keys().copied()
     }
 
     /// Returns the end (exclusive) of the slots in which a lower ballot may have chosen a value.
     #[must_use]
-    pub fn adopted_end(&self) -> Slot {
-        self.adopted_end
+    pub fn reproposal_end(&self) -> Slot {
+        self.reproposal_end
     }
 
     /// Returns the leader's ballot.

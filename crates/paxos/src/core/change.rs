@@ -183,7 +183,7 @@ impl Paxos {
 
     /// Returns whether this leader has all that earlier leaders may have chosen.
     fn has_recovered(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if self.next_needed() >= leader.adopted_end())
+        matches!(&self.role, Role::Leader(leader) if self.next_needed() >= leader.reproposal_end())
     }
 
     /// A voter that lags would stall the group if a majority needed it.

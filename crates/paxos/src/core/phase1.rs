@@ -180,8 +180,8 @@ impl Paxos {
         let leader = candidate.into_leader();
         let ballot = leader.ballot();
         let start = leader.watermark().slots.start;
-        let gaps = leader.adopted_end().0 - start.0 - leader.adopted_slots().len() as u64;
-        let is_state_ahead = self.delivery.next > leader.adopted_end();
+        let gaps = leader.reproposal_end().0 - start.0 - leader.slots_to_repropose().len() as u64;
+        let is_state_ahead = self.delivery.next > leader.reproposal_end();
         self.role = Role::Leader(leader);
 
         if self.config.mode == Mode::Append && gaps > MAX_NOOPS {

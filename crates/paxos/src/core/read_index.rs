@@ -59,7 +59,7 @@ impl Paxos {
             return;
         }
 
-        let read_index = leader.watermark().slots.end.max(leader.adopted_end());
+        let read_index = leader.watermark().slots.end.max(leader.reproposal_end());
         self.reads.bytes += query.len();
         self.reads.arrived.push(PendingRead { read_index, responder, query });
     }

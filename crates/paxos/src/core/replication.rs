@@ -154,7 +154,7 @@ impl Paxos {
         let kind =
             if recovery_slot.is_some() { ProposalKind::Recovered } else { ProposalKind::New };
 
-        let is_ready = if self.has_unproposed_change() || leader.has_adopted_membership(slot) {
+        let is_ready = if self.has_unproposed_change() || leader.must_repropose_membership(slot) {
             // A membership waits for all earlier slots, which the voters may have to fetch from here.
             self.chosen_log.committed() == slot
         } else {
@@ -172,9 +172,9 @@ impl Paxos {
         match self.config.mode {
             Mode::Append => {
                 let next = self.replication.next_slot;
-                (next < leader.adopted_end()).then_some(next)
+                (next < leader.reproposal_end()).then_some(next)
             }
-            Mode::Explicit => leader.adopted_slots().next(),
+            Mode::Explicit => leader.slots_to_repropose().next(),
         }
     }
 
@@ -234,7 +234,7 @@ impl Paxos {
 
     fn proposal_kind(&self, slot: Slot) -> ProposalKind {
         match &self.role {
-            Role::Leader(leader) if slot < leader.adopted_end() => ProposalKind::Recovered,
+            Role::Leader(leader) if slot < leader.reproposal_end() => ProposalKind::Recovered,
             _ => ProposalKind::New,
         }
     }

@@ -63,7 +63,7 @@ const THREE_CAMPAIGNS: [&[u64]; 3] = [&[1, 2], &[1], &[]];
 
 // Situations that a search must reach, or it would pass without testing a rule.
 const CHOSEN_TWICE: &str = "a value is chosen at two ballots";
-const ADOPTED: &str = "a leader adopts a value";
+const REPROPOSED: &str = "a leader reproposes a value";
 const STALE_PROMISE: &str = "a candidate gets a promise of an earlier ballot";
 const LEARNED_FROM_PEER: &str = "a node learns a value from a peer";
 const FORGOT_VOTE: &str = "an acceptor forgets a vote";
@@ -348,7 +348,7 @@ impl Node {
             if leader.can_propose(slot) {
                 let own = format!("n{}-campaign{}-slot{slot}", self.me, self.history.campaigns);
                 let proposal = leader.propose(slot, Value::Data(own.clone().into()));
-                world.note(ADOPTED, text(&proposal.value) != own);
+                world.note(REPROPOSED, text(&proposal.value) != own);
                 world.send(&NODES, &Event::Proposal(proposal));
                 self.history.offered.insert((slot, own));
             }

@@ -418,7 +418,7 @@ impl State {
             self.checker.check_watermark(leader)?;
             // A read needs no rule of its own, not even in recovery. Neither does a lease: the nodes
             // that could grant one are those that could confirm a read.
-            let read_index = leader.watermark().slots.end.max(leader.adopted_end());
+            let read_index = leader.watermark().slots.end.max(leader.reproposal_end());
             if stale_read.is_none() && known.is_none_or(|known| read_index >= known) {
                 continue;
             }
@@ -470,7 +470,7 @@ impl State {
         let open = next_slot.0 - chosen.end.0;
         if next_slot.0 < SLOTS && open < WINDOW && leader.can_propose(*next_slot) {
             steps.push(Step::Propose { proposer, change: None });
-            if open == 0 && *next_slot >= leader.adopted_end() {
+            if open == 0 && *next_slot >= leader.reproposal_end() {
                 let promotions = membership.learners.keys().copied().map(MembershipChange::Promote);
                 let voters = membership.voters.keys().filter(|_| membership.voters.len() > 1);
                 let changes = promotions.chain(voters.copied().map(MembershipChange::Remove));

@@ -210,7 +210,8 @@ impl<E> Builder<E> {
         self
     }
 
-    /// Lets the node adopt the cluster id of another service. By default a group is a cluster of its own.
+    /// Lets the node take the cluster id of another service. By default a group is a cluster of its
+    /// own.
     pub fn parent(mut self, parent: Parent) -> Self {
         self.options.parent = Some(parent);
         self

@@ -262,7 +262,7 @@ impl LockQueue {
 
     /// Enters the locks of a transaction that was prepared without this queue, unless another request
     /// holds one of them.
-    pub(super) fn adopt(
+    pub(super) fn take_on(
         &mut self,
         cx: &Context<'_>,
         id: TxnId,

@@ -71,7 +71,7 @@ async fn open_transaction_does_not_stop_others() {
 }
 
 #[tokio::test]
-async fn slow_client_adopts_the_time_of_the_leader() {
+async fn slow_client_takes_the_time_of_the_leader() {
     const HOUR_MICROS: u64 = 3_600_000_000;
     let mut cluster = start_cluster().await;
     for is_locking in [false, true] {

@@ -65,7 +65,7 @@ async fn without_a_cluster_id_only_a_founder_admits_and_only_peers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_cluster_id_only_a_founder_calls_and_it_adopts_no_id() {
+async fn without_a_cluster_id_only_a_founder_calls_and_it_takes_no_id() {
     let network = Arc::new(MemoryNetwork::new());
     let _server = serve(&*network, &Identity::fixed(OTHER, SERVER)).await;
     for (node, is_founder) in [(Identity::founder(ME), true), (Identity::server(None, ME), false)] {

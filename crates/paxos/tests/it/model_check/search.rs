@@ -13,7 +13,7 @@ use std::{
 use indexmap::IndexSet;
 use paxos::Slot;
 
-use super::{ADOPTED, Bounds, CHOSEN_TWICE, Event, LOST_ROLE, NODES, Node, Role, check};
+use super::{Bounds, CHOSEN_TWICE, Event, LOST_ROLE, NODES, Node, REPROPOSED, Role, check};
 
 /// A set of one node's events, with a bit for each.
 type Events = u128;
@@ -224,7 +224,7 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
     let World { reached, expanded, .. } = &*world.borrow();
     assert_eq!(*expanded, states, "the search was cut off");
     println!("{bounds:?}: complete, {states} states");
-    for situation in [CHOSEN_TWICE, ADOPTED, LOST_ROLE].iter().chain(expected) {
+    for situation in [CHOSEN_TWICE, REPROPOSED, LOST_ROLE].iter().chain(expected) {
         simulator::assert_choice(
             reached.contains(situation),
             &format!("in some state {situation}"),

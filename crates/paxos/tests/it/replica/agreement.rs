@@ -181,21 +181,25 @@ fn p2c_leader_proposes_the_highest_reported_vote_or_else_its_own_value() {
         let proposed = leader.propose(Slot(1), value("own"));
         assert_eq!(proposed, proposal(1, OWN, "high"), "the higher vote was reported {order}");
         assert_eq!(leader.propose(Slot(0), value("own")), proposal(0, OWN, "own"));
-        assert_eq!(leader.adopted_slots().next(), None, "a proposed slot is no longer adopted");
+        assert_eq!(leader.slots_to_repropose().next(), None, "the value is reproposed already");
     }
 }
 
 /// Only the acceptor that lags still has votes in those slots, and they may have failed.
 #[test]
-fn leader_adopts_and_proposes_only_beyond_the_slots_that_a_promise_calls_committed() {
+fn leader_reproposes_and_proposes_only_beyond_the_slots_that_a_promise_calls_committed() {
     let votes = vec![proposal(1, LOW, "a"), proposal(4, LOW, "b")];
     let lagging = Promise { votes, ..promise(OWN, 0) };
-    for (committed, adopted, end) in [(2, vec![Slot(4)], Slot(5)), (7, vec![], Slot(7))] {
+    for (committed, slots, end) in [(2, vec![Slot(4)], Slot(5)), (7, vec![], Slot(7))] {
         let leader = leader([&promise(OWN, committed), &lagging]);
         let first_free = (0..9).find(|slot| leader.can_propose(Slot(*slot)));
         assert_eq!(first_free, Some(committed), "the first slot in which it can propose");
-        assert_eq!(leader.adopted_slots().collect::<Vec<_>>(), adopted, "the adopted slots");
-        assert_eq!(leader.adopted_end(), end, "the end of the committed and adopted slots");
+        assert_eq!(
+            leader.slots_to_repropose().collect::<Vec<_>>(),
+            slots,
+            "the slots to repropose"
+        );
+        assert_eq!(leader.reproposal_end(), end, "the end of the committed slots and reproposals");
         assert!(!leader.can_propose(Slot::END));
     }
 }

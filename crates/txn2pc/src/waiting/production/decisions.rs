@@ -36,7 +36,7 @@ pub(crate) struct Decisions {
 #[derive(Debug)]
 struct InFlight {
     is_commit: bool,
-    /// The time at which the decision is considered lost. The transaction is then adopted again.
+    /// The time at which the decision is considered lost. The transaction is then taken on again.
     lost_at: Time,
 }
 

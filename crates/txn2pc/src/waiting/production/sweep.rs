@@ -2,7 +2,8 @@
 //!
 //! Suppose that T1 was prepared under an earlier leader, or has arrived with a migrated shard. This
 //! leader's queue has never seen T1. Writes of its keys would be proposed in vain, and nobody would notice
-//! if its coordinator had failed. So the leader *adopts* T1: it enters T1's locks and starts its checks.
+//! if its coordinator had failed. So the leader *takes on* T1: it enters T1's locks and starts its
+//! checks.
 //!
 //! The leader looks for such transactions when it is elected, at intervals, and when a request is blocked.
 
@@ -17,7 +18,7 @@ use crate::{
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 impl TxnScheduler {
-    /// Adopts all prepared transactions, and lets each part discard its outdated notes.
+    /// Takes on all prepared transactions, and lets each part discard its outdated notes.
     pub(crate) fn sweep(&mut self, cx: &mut Context<'_>) {
         self.next_sweep = Some(cx.now.local.plus(SWEEP_INTERVAL));
 
@@ -36,20 +37,20 @@ impl TxnScheduler {
         }
 
         for id in prepared {
-            self.adopt(cx, id);
+            self.take_on(cx, id);
         }
     }
 
     /// Called when the state machine has refused a request because of the locks of `blocker`.
     pub(crate) fn on_blocked_by(&mut self, cx: &Context<'_>, blocker: TxnId) {
-        self.adopt(cx, blocker);
+        self.take_on(cx, blocker);
         self.stuck.check_soon(cx.now, blocker);
     }
 
     /// Enters a prepared transaction into the queue and the stuck detector, if they do not know it.
     ///
     /// If another request holds one of the transaction's locks in the queue, the next call tries again.
-    fn adopt(&mut self, cx: &Context<'_>, id: TxnId) {
+    fn take_on(&mut self, cx: &Context<'_>, id: TxnId) {
         // A transaction whose decision is on the way into the log has given its locks up on purpose.
         let is_known = self.stuck.is_tracked(id) && self.queue.has_locks(id);
         if is_known || self.decisions.is_in_flight(cx.now, id) {
@@ -64,7 +65,7 @@ impl TxnScheduler {
             locks.extend(intent.reads.iter().map(|key| lock(key, Access::Read)));
         }
 
-        self.queue.adopt(cx, id, first.start_ts, locks);
+        self.queue.take_on(cx, id, first.start_ts, locks);
         self.stuck.track(cx.now, id, &first.participants, first.start_ts);
     }
 }

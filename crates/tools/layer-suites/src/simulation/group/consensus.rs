@@ -170,7 +170,7 @@ impl Protocol<MultiPaxos> for CheckedPaxos {
         }
         if self.pending_read == Some(node) {
             self.pending_read = None;
-            if matches!(paxos.role(), Role::Leader(leader) if received < leader.adopted_end()) {
+            if matches!(paxos.role(), Role::Leader(leader) if received < leader.reproposal_end()) {
                 probes.hit("read arrived during leader recovery");
             }
         }

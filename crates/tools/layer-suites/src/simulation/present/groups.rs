@@ -409,8 +409,8 @@ fn saved<S: Service>(step: &Step<'_, Node>, record: &NodeRecord) -> Option<Effec
             let text = value_text::<S>(step.node, value);
             let (action, rule) = match (role, value) {
                 (Role::Leader(_), Value::Noop) => ("fills a gap with", rules::FILL),
-                (Role::Leader(leader), _) if *slot < leader.adopted_end() => {
-                    ("proposes the reported value", rules::ADOPT)
+                (Role::Leader(leader), _) if *slot < leader.reproposal_end() => {
+                    ("proposes the reported value", rules::REPROPOSE)
                 }
                 (Role::Leader(_), _) => ("proposes", rules::PROPOSE),
                 _ => ("votes for", rules::VOTE),

@@ -25,7 +25,7 @@ rules! {
     LEAD: "A majority elects", "Paxos Made Simple, section 3", "paxos/src/agreement/proposer.rs",
         "With the promises of a majority a candidate leads, for all slots at once. Any two \
          majorities share a node, so it has heard of every value that may be chosen.";
-    ADOPT: "Propose the reported value", "Paxos Made Simple, section 2.2 (P2c)",
+    REPROPOSE: "Propose the reported value", "Paxos Made Simple, section 2.2 (P2c)",
         "paxos/src/agreement/proposer.rs",
         "If a promise reports a vote, that value may be chosen already, and the leader cannot tell. \
          So it proposes the reported value with the highest ballot.";
