@@ -193,7 +193,7 @@ pub struct Tuning {
     /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
     /// sync can take 230 ms on some disks.
     pub election_timeout: Duration,
-    /// The duration of one round of a pre-vote, in which a node probes all peers. The round is
+    /// The duration of a pre-vote, in which a node probes all peers. The pre-vote is
     /// repeated if no majority has replied by then. The timeout of a first campaign is four times
     /// this value. Default: 150 ms.
     pub probe_timeout: Duration,

@@ -190,7 +190,7 @@ impl Core for Paxos {
             Role::Follower => self.election.deadline(),
             Role::Candidate(_) => self.election.timeout_at.min(self.prepares.retry_at),
             // A deadline in the past wakes the leader at once.
-            Role::Leader(_) if self.has_ready_proposal() || self.reads.can_start_round() => {
+            Role::Leader(_) if self.has_ready_proposal() || self.reads.can_start_check() => {
                 Time::ZERO
             }
             Role::Leader(_) => self.replication.heartbeat_deadline(),

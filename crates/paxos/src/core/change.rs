@@ -76,7 +76,7 @@ impl Paxos {
 
         self.update_peers(now);
         // The new voters may have confirmed the pending reads already.
-        self.finish_round(fx);
+        self.finish_check(fx);
     }
 
     /// Answers the request once its change is complete, or has lost its slot to another leader.

@@ -26,7 +26,7 @@ pub const MAX_CLOCK_DRIFT_PERCENT: u32 = 10;
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     /// The ballot of the latest grant. Its election shows that all earlier leases are over.
-    holder: Ballot,
+    grantee: Ballot,
     /// The end of the latest grant.
     granted_until: Time,
     /// The end of any grant from before the restart.
@@ -55,7 +55,7 @@ impl Paxos {
         }
 
         let length = self.lease_length();
-        self.leases.holder = self.leases.holder.max(heartbeat.ballot);
+        self.leases.grantee = self.leases.grantee.max(heartbeat.ballot);
         self.leases.granted_until = now.plus(length);
         Some(sent_at.plus(length / 100 * (100 - MAX_CLOCK_DRIFT_PERCENT)))
     }
@@ -111,14 +111,14 @@ impl Leases {
         released: Option<Ballot>,
     ) -> bool {
         // A leader that campaigns has stepped down from its earlier ballots.
-        let released = if ballot.node == self.holder.node { Some(ballot) } else { released };
+        let released = if ballot.node == self.grantee.node { Some(ballot) } else { released };
         now < self.grants_end(released)
     }
 
     /// Returns the time from which this node may promise any ballot, given that the leader of
     /// `released` has stepped down.
     pub(super) fn grants_end(&self, released: Option<Ballot>) -> Time {
-        let is_released = released.is_some_and(|ballot| ballot >= self.holder);
+        let is_released = released.is_some_and(|ballot| ballot >= self.grantee);
         if is_released {
             self.forgotten_until
         } else {

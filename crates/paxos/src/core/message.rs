@@ -169,7 +169,7 @@ pub struct Heartbeat {
     /// The slots chosen so far.
     pub watermark: Watermark,
     /// The read sequence number, which never decreases within a ballot. Replies confirm the reads
-    /// of this round and earlier ones.
+    /// of this leadership check and earlier ones.
     pub read_seq: u64,
     /// The leader's clock before it sent the heartbeat, if it asks for a lease.
     pub sent_at: Option<Time>,

@@ -6,7 +6,8 @@
 //!    ballot, or that a lower ballot may have chosen.
 //! 2. A higher ballot needs the promises of a quorum before it can choose anything. The leader waits
 //!    until a quorum has confirmed, *after* the read arrived, that it has made no such promise. Each
-//!    round of heartbeats has a higher `read_seq`, so a delayed reply cannot confirm a later read.
+//!    such *leadership check* sends heartbeats with a higher `read_seq`, so a delayed reply cannot
+//!    confirm a later read.
 //! 3. The application answers once it has all slots below the read index.
 //!
 //! A leader that holds a lease after the read has arrived skips step 2; see `lease`.
@@ -23,12 +24,12 @@ use crate::{Mode, Slot, agreement::Ballot};
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     arrived: Vec<PendingRead>,
-    /// The reads of the round in progress.
+    /// The reads of the leadership check in progress.
     confirming: Vec<PendingRead>,
     confirmed: VecDeque<PendingRead>,
-    /// The number of the latest round.
+    /// The number of the latest check.
     read_seq: u64,
-    /// The latest round that each peer has confirmed at this leader's ballot.
+    /// The latest check that each peer has confirmed at this leader's ballot.
     confirmations: BTreeMap<NodeId, u64>,
     /// The size of all pending queries.
     bytes: usize,
@@ -64,9 +65,9 @@ impl Paxos {
         self.reads.arrived.push(PendingRead { read_index, responder, query });
     }
 
-    /// Step 2: starts one round for all reads that have arrived, unless a lease confirms them.
+    /// Step 2: starts one check for all reads that have arrived, unless a lease confirms them.
     pub(super) fn tick_reads(&mut self, now: Time, fx: &mut Fx) {
-        if !self.reads.can_start_round() {
+        if !self.reads.can_start_check() {
             return;
         }
 
@@ -80,7 +81,7 @@ impl Paxos {
         }
 
         // Reads under a lease need no reply, and neither do the reads of the only voter.
-        self.finish_round(fx);
+        self.finish_check(fx);
     }
 
     /// Returns whether this node may confirm the leader of `ballot`: it has promised no higher one.
@@ -93,12 +94,12 @@ impl Paxos {
         if self.role.ballot() == Some(reply.ballot) {
             let latest = self.reads.confirmations.entry(from).or_default();
             *latest = reply.read_seq.max(*latest);
-            self.finish_round(fx);
+            self.finish_check(fx);
         }
     }
 
-    /// Ends the round if a quorum has confirmed it. The leader confirms by the same rule as a peer.
-    pub(super) fn finish_round(&mut self, fx: &mut Fx) {
+    /// Ends the check if a quorum has confirmed it. The leader confirms by the same rule as a peer.
+    pub(super) fn finish_check(&mut self, fx: &mut Fx) {
         let has_confirmed = |node| {
             if node == self.config.me {
                 self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot))
@@ -131,8 +132,8 @@ impl Paxos {
 }
 
 impl Reads {
-    /// Returns whether reads have arrived and no round is in progress.
-    pub(super) fn can_start_round(&self) -> bool {
+    /// Returns whether reads have arrived and no check is in progress.
+    pub(super) fn can_start_check(&self) -> bool {
         !self.arrived.is_empty() && self.confirming.is_empty()
     }
 

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Member, Membership};
 
-/// The time between two rounds in which a founder asks for the rosters.
+/// The interval at which a founder asks for the rosters.
 const ASK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What a node knows before it has a membership. It is both a record and the request of founding.
@@ -96,7 +96,7 @@ pub struct Founding {
     /// The roster in the latest answer of each founder. This node asks itself like any other, so its
     /// own entry is durable too.
     answers: BTreeMap<NodeId, Roster>,
-    /// The time of the next round. `None` while the roster is not durable, or no round is needed.
+    /// When to ask the founders next. `None` while the roster is not durable, or there is no need.
     ask_at: Option<Time>,
     is_refused: bool,
 }
@@ -137,7 +137,7 @@ impl Founding {
         let previous = self.answers.insert(from, other.clone());
         let is_news = previous.as_ref() != Some(&other);
 
-        // This node's answer to itself shows that its roster is durable, so rounds can go on.
+        // This node's answer to itself shows that its roster is durable, so it can go on asking.
         if other == *own && !own.founders.is_empty() {
             self.ask_at = Some(now.plus(ASK_INTERVAL));
         }
@@ -145,7 +145,7 @@ impl Founding {
         if from != own.node
             && let Some(reason) = own.difference(&other)
         {
-            // Each round brings the same answer again, but the host is told only once.
+            // Each request brings the same answer again, but the host is told only once.
             return if is_news { Some(Outcome::Differs(from, reason)) } else { None };
         }
         if other.list.get(&own.node).is_some_and(|listed| listed.disk != own.member.disk) {
@@ -231,7 +231,7 @@ impl Founding {
         if self.is_refused { None } else { self.ask_at }
     }
 
-    /// Starts a round if one is due.
+    /// Asks the founders for their rosters, if it is time to.
     pub fn tick(&mut self, now: Time, fx: &mut Effects<impl Host>) {
         if self.deadline().is_some_and(|deadline| deadline <= now) {
             self.ask(fx);

@@ -29,8 +29,8 @@ pub struct Receiver<T> {
     unwritten: usize,
     /// The snapshot to avoid at each peer.
     rejected: BTreeMap<NodeId, Rejection<T>>,
-    /// The source of the last download if it was complete, which keeps its log for this node.
-    holder: Option<NodeId>,
+    /// The peer that sent the last download, if that was complete. It keeps its log for this node.
+    last_sender: Option<NodeId>,
     /// For each peer, the slot that this node lacked when it last turned away from that peer.
     passed_over: BTreeMap<NodeId, Slot>,
 }
@@ -115,8 +115,8 @@ impl<T: Copy + Default + Eq> Receiver<T> {
     /// Returns whether to fetch the slot `needed` elsewhere, instead of taking the snapshot of
     /// `from`. After a download, its source may be the only peer that still has the slot.
     pub fn should_pass_over(&mut self, from: NodeId, needed: Slot) -> bool {
-        let has_other_holder = self.holder.is_some_and(|holder| holder != from);
-        if self.download.is_some() || !has_other_holder {
+        let has_other_sender = self.last_sender.is_some_and(|sender| sender != from);
+        if self.download.is_some() || !has_other_sender {
             return false;
         }
 
@@ -272,7 +272,7 @@ impl<T: Copy + Default + Eq> Receiver<T> {
 
     /// Ends the download, because its snapshot is installed or no longer needed.
     pub fn finish(&mut self) {
-        self.holder = match &self.download {
+        self.last_sender = match &self.download {
             Some(download) if self.is_complete() => Some(download.source),
             _ => None,
         };

@@ -115,7 +115,7 @@ fn restarted_node_waits_one_lease_whatever_its_options() {
         records.extend(Harness::recover(config.clone(), records.clone()).driver.records);
         let mut node = Harness::recover(config, records);
         node.wake(millis(499));
-        assert!(!promises(&mut node, RIVAL, Some(LEADER)), "the holder is unknown");
+        assert!(!promises(&mut node, RIVAL, Some(LEADER)), "the grantee is unknown");
         node.wake(millis(1));
         assert!(promises(&mut node, RIVAL, None));
     }
@@ -143,13 +143,13 @@ fn first_grant_waits_for_the_disk() {
 }
 
 #[test]
-fn only_the_holder_can_release_a_lease() {
+fn only_the_grantee_can_release_a_lease() {
     let mut node = follower();
     let earlier = ballot(4, N3);
     assert_eq!(ask(&mut node, earlier).lease_until, None, "a late heartbeat");
     assert!(!promises(&mut node, RIVAL, Some(earlier)));
     assert!(promises(&mut node, RIVAL, Some(LEADER)));
-    assert!(promises(&mut follower(), ballot(6, N2), None), "the holder campaigns again");
+    assert!(promises(&mut follower(), ballot(6, N2), None), "the grantee campaigns again");
 }
 
 #[test]

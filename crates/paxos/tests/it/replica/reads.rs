@@ -47,7 +47,7 @@ fn half_confirmed_read_fails_when_the_leader_is_deposed() {
 }
 
 #[test]
-fn read_does_not_join_a_round_that_has_started() {
+fn read_does_not_join_a_check_that_has_started() {
     let (mut node, ballot) = leader_of_five(&[]);
     let first = read(&mut node);
     confirm(&mut node, &[2], ballot, 1);
@@ -113,7 +113,7 @@ fn reads_in_every_stage_count_toward_the_limits_until_they_are_answered() {
         };
         assert!(is_admitted(&mut node));
         confirm(&mut node, &[2], ballot, 1);
-        // One read is confirmed. The next starts a round, and two wait for the round after it.
+        // One read is confirmed. The next starts a check, and two wait for the check after it.
         assert_eq!([(); 4].map(|()| is_admitted(&mut node)), [true, true, true, false]);
         node.reply(N2, is_accept, vote(ballot, 0));
         assert_eq!([(); 2].map(|()| is_admitted(&mut node)), [true, false]);
