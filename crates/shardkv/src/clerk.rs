@@ -22,7 +22,7 @@ use crate::{
     session::RequestId,
 };
 use open_requests::{OpenRequest, OpenRequests};
-use request::{Request, Verdict};
+use request::{ReplyKind, Request};
 use routing::{Next, Router, Search};
 
 /// How long a request waits for a newer map before it tries the cached one again. The cached map
@@ -191,33 +191,36 @@ impl Clerk {
         if pending.needs_room.take().is_some() {
             return self.step(pending);
         }
-        let Some((verdict, reply)) = pending.request.on_reply(bytes) else {
+        let Some((kind, reply)) = pending.request.on_reply(bytes) else {
             return self.refuse(pending, RefusalReason::Malformed);
         };
 
-        let next = match (verdict, pending.request.assigned_id()) {
-            (Verdict::WrongGroup(hints), _) => {
+        let next = match (kind, pending.request.assigned_id()) {
+            (ReplyKind::WrongGroup(hints), _) => {
                 self.router.on_wrong_group(&mut pending.search, hints)
             }
             // No attempt was applied, so the request can restart under a new client id. In all
             // other cases it keeps its id, even if the client has a new one.
-            (Verdict::ClientExpired, Some(id)) if !pending.may_have_applied => {
+            (ReplyKind::ClientExpired, Some(id)) if !pending.may_have_applied => {
                 let expired = std::mem::replace(id, RequestId::NONE).client;
                 return self.finish(pending, Step::Register(Some(expired)));
             }
-            (Verdict::SessionFull(id), _) if self.open.contains(id) => {
+            (ReplyKind::SessionFull(id), _) if self.open.contains(id) => {
                 pending.needs_room = Some(id);
                 self.router.retry(&mut pending.search)
             }
-            (Verdict::Retry, _) => self.router.retry(&mut pending.search),
-            (Verdict::ClientExpired, _) if pending.may_have_applied => {
+            (ReplyKind::Retry, _) => self.router.retry(&mut pending.search),
+            (ReplyKind::ClientExpired, _) if pending.may_have_applied => {
                 return self.finish(pending, Step::OutcomeUnknown);
             }
-            (Verdict::Closed, Some(_)) => return self.finish(pending, Step::OutcomeUnknown),
-            (Verdict::Refused, _) => return self.refuse(pending, RefusalReason::Malformed),
+            (ReplyKind::Closed, Some(_)) => return self.finish(pending, Step::OutcomeUnknown),
+            (ReplyKind::Refused, _) => return self.refuse(pending, RefusalReason::Malformed),
             // A caller that has chosen the id also handles its refusal.
             (
-                Verdict::Done | Verdict::ClientExpired | Verdict::SessionFull(_) | Verdict::Closed,
+                ReplyKind::Done
+                | ReplyKind::ClientExpired
+                | ReplyKind::SessionFull(_)
+                | ReplyKind::Closed,
                 _,
             ) => return self.finish(pending, Step::Done(reply)),
         };

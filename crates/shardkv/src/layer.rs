@@ -14,7 +14,7 @@ pub use crate::{
     attachment::Attachment,
     clerk::{
         open_requests::{OpenRequest, OpenRequests},
-        request::{Request, Route, Verdict},
+        request::{ReplyKind, Request, Route},
     },
     client::{Environment, Runner},
     command::LAYER,

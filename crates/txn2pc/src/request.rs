@@ -4,7 +4,7 @@ use bytes::Bytes;
 use paxosrsm::Codec;
 use shardkv::{
     Gid, SeqNum, ShardId,
-    layer::{OpenRequests, Request, Route, Verdict},
+    layer::{OpenRequests, ReplyKind, Request, Route},
 };
 
 use crate::{
@@ -97,7 +97,7 @@ impl Request for ShardRequest {
         }
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, ShardReply)> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, ShardReply)> {
         Some(match self {
             Self::Command(_, command) | Self::OneKey(_, command) => {
                 let response = Response::decode(bytes)?;
@@ -105,12 +105,12 @@ impl Request for ShardRequest {
             }
             Self::Query(_, query) | Self::GroupQuery(_, query) => {
                 let result = QueryResult::decode(bytes)?;
-                let verdict = match result {
-                    QueryResult::WrongGroup(hints) => Verdict::WrongGroup(hints),
-                    QueryResult::Blocked(_) if !query.can_starve() => Verdict::Retry,
-                    _ => Verdict::Done,
+                let kind = match result {
+                    QueryResult::WrongGroup(hints) => ReplyKind::WrongGroup(hints),
+                    QueryResult::Blocked(_) if !query.can_starve() => ReplyKind::Retry,
+                    _ => ReplyKind::Done,
                 };
-                (verdict, ShardReply::QueryResult(result))
+                (kind, ShardReply::QueryResult(result))
             }
         })
     }
@@ -146,22 +146,22 @@ impl Request for ShardRequest {
 }
 
 /// Tells the clerk what to do after `response`, and corrects the timestamp of a refused `Exec`.
-fn on_response(command: &mut Command, response: &Response) -> Verdict {
+fn on_response(command: &mut Command, response: &Response) -> ReplyKind {
     match (response, command) {
-        (Response::WrongGroup(hints), _) => Verdict::WrongGroup(*hints),
-        (Response::ClientExpired, _) => Verdict::ClientExpired,
+        (Response::WrongGroup(hints), _) => ReplyKind::WrongGroup(*hints),
+        (Response::ClientExpired, _) => ReplyKind::ClientExpired,
         (
             Response::SessionFull,
             Command::Exec { id, .. } | Command::Prepare { id, .. } | Command::Fence { id, .. },
-        ) => Verdict::SessionFull(*id),
-        (Response::Closed | Response::Undecided, _) => Verdict::Closed,
-        (Response::Refused, _) => Verdict::Refused,
-        (Response::Blocked(_), _) => Verdict::Retry,
+        ) => ReplyKind::SessionFull(*id),
+        (Response::Closed | Response::Undecided, _) => ReplyKind::Closed,
+        (Response::Refused, _) => ReplyKind::Refused,
+        (Response::Blocked(_), _) => ReplyKind::Retry,
         // An `Exec` goes to one group, so no other group knows its old timestamp.
         (Response::ClockBehind(time), Command::Exec { start, .. }) => {
             *start = (*time).into();
-            Verdict::Retry
+            ReplyKind::Retry
         }
-        _ => Verdict::Done,
+        _ => ReplyKind::Done,
     }
 }

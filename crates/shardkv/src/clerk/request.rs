@@ -25,7 +25,7 @@ pub trait Request: Send {
     fn next_attempt(&mut self, open: &OpenRequests) -> Option<Bytes>;
 
     /// Decodes a reply and says what it means, or returns `None` if it is malformed.
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Self::Reply)>;
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, Self::Reply)>;
 
     /// Returns the request's id if the clerk is to assign it, and to close it at the end. It starts
     /// as [`RequestId::NONE`].
@@ -61,7 +61,7 @@ pub enum Route {
 
 /// What a reply means for the clerk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ReplyKind {
     /// The reply goes to the caller.
     Done,
     /// This attempt was not applied, and a later one may be.
@@ -94,17 +94,17 @@ impl Request for WriteRequest {
         self.op.is_within_limits().then(|| self.to_bytes())
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Response)> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, Response)> {
         let response = Response::decode(bytes)?;
-        let verdict = match response {
-            Response::Done(_) => Verdict::Done,
-            Response::WrongGroup(hints) => Verdict::WrongGroup(hints),
-            Response::ClientExpired => Verdict::ClientExpired,
-            Response::SessionFull => Verdict::SessionFull(self.id),
-            Response::Closed => Verdict::Closed,
-            Response::Refused | Response::Ok | Response::ConfigNotReached => Verdict::Refused,
+        let kind = match response {
+            Response::Done(_) => ReplyKind::Done,
+            Response::WrongGroup(hints) => ReplyKind::WrongGroup(hints),
+            Response::ClientExpired => ReplyKind::ClientExpired,
+            Response::SessionFull => ReplyKind::SessionFull(self.id),
+            Response::Closed => ReplyKind::Closed,
+            Response::Refused | Response::Ok | Response::ConfigNotReached => ReplyKind::Refused,
         };
-        Some((verdict, response))
+        Some((kind, response))
     }
 
     fn assigned_id(&mut self) -> Option<&mut RequestId> {
@@ -131,8 +131,8 @@ impl Request for CloseRequest {
         Some(Command::Close(self.clone()).to_bytes())
     }
 
-    fn on_reply(&mut self, _: &Bytes) -> Option<(Verdict, ())> {
-        Some((Verdict::Done, ()))
+    fn on_reply(&mut self, _: &Bytes) -> Option<(ReplyKind, ())> {
+        Some((ReplyKind::Done, ()))
     }
 }
 
@@ -155,13 +155,13 @@ impl Request for Get {
         Some(Query::Get(self.0.clone()).to_bytes())
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, QueryResult)> {
         let result = QueryResult::decode(bytes)?;
-        let verdict = match result {
-            QueryResult::WrongGroup(hints) => Verdict::WrongGroup(hints),
-            _ => Verdict::Done,
+        let kind = match result {
+            QueryResult::WrongGroup(hints) => ReplyKind::WrongGroup(hints),
+            _ => ReplyKind::Done,
         };
-        Some((verdict, result))
+        Some((kind, result))
     }
 
     fn may_wait(&self) -> bool {
@@ -193,7 +193,7 @@ impl Request for GroupQuery {
         Some(self.query.to_bytes())
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
-        Some((Verdict::Done, QueryResult::decode(bytes)?))
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, QueryResult)> {
+        Some((ReplyKind::Done, QueryResult::decode(bytes)?))
     }
 }

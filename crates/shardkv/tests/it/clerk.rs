@@ -17,7 +17,9 @@ use layer_suites::direct::{
 use shardkv::{
     ConfigNum, Get, Gid, Query, QueryResult, Response, SeqNum, WriteRequest, WrongGroup,
     clerk::{Attempt, Clerk, RefusalReason, Step},
-    layer::{ClosedRequests, MAX_OPEN_REQUESTS, OpenRequests, Request, RequestId, Route, Verdict},
+    layer::{
+        ClosedRequests, MAX_OPEN_REQUESTS, OpenRequests, ReplyKind, Request, RequestId, Route,
+    },
 };
 
 use crate::fixture::{Harness, Op, b, id, written};
@@ -44,10 +46,10 @@ impl Request for TwoShards {
         Some(b("command"))
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, ())> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, ())> {
         match Response::decode(bytes) {
-            Some(Response::WrongGroup(hints)) => Some((Verdict::WrongGroup(hints), ())),
-            _ => Some((Verdict::Retry, ())),
+            Some(Response::WrongGroup(hints)) => Some((ReplyKind::WrongGroup(hints), ())),
+            _ => Some((ReplyKind::Retry, ())),
         }
     }
 }

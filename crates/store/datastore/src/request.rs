@@ -4,7 +4,7 @@ use bytes::Bytes;
 use paxosrsm::Codec;
 use shardkv::{
     Gid, ShardId,
-    layer::{OpenRequests, Request, Route, Verdict},
+    layer::{OpenRequests, ReplyKind, Request, Route},
 };
 
 use crate::{
@@ -35,10 +35,10 @@ impl Request for ShardCommand {
         Some(self.command.to_bytes())
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Response)> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, Response)> {
         Some(match Response::decode(bytes)? {
-            response @ Response::WrongGroup(hints) => (Verdict::WrongGroup(hints), response),
-            response => (Verdict::Done, response),
+            response @ Response::WrongGroup(hints) => (ReplyKind::WrongGroup(hints), response),
+            response => (ReplyKind::Done, response),
         })
     }
 }
@@ -67,11 +67,11 @@ impl Request for ShardQuery {
         Some(self.query.to_bytes())
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, QueryResult)> {
         Some(match QueryResult::decode(bytes)? {
-            result @ QueryResult::WrongGroup(hints) => (Verdict::WrongGroup(hints), result),
-            result @ QueryResult::Blocked(_) => (Verdict::Retry, result),
-            result => (Verdict::Done, result),
+            result @ QueryResult::WrongGroup(hints) => (ReplyKind::WrongGroup(hints), result),
+            result @ QueryResult::Blocked(_) => (ReplyKind::Retry, result),
+            result => (ReplyKind::Done, result),
         })
     }
 
@@ -104,12 +104,12 @@ impl Request for BackupCall {
         })
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, BackupReply)> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, BackupReply)> {
         if self.is_command() {
             let Response::Backup(reply) = Response::decode(bytes)? else { return None };
-            return Some((Verdict::Done, reply));
+            return Some((ReplyKind::Done, reply));
         }
         let QueryResult::Backup(reply) = QueryResult::decode(bytes)? else { return None };
-        Some((Verdict::Done, reply))
+        Some((ReplyKind::Done, reply))
     }
 }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use history_checker::{
-    HistoryHeader, Invocation, Operation, ReturnValue, Verdict, Writer, check, read,
+    HistoryHeader, Invocation, Linearizability, Operation, ReturnValue, Writer, check, read,
 };
 
 /// Time limit of each check.
@@ -43,7 +43,7 @@ pub(crate) fn main() -> Result<(), history_checker::Error> {
     invalid.push(Operation::invoked(5, 1, 500, get()).completed(550, returned("red")));
     let report = check(&invalid, CHECK_TIMEOUT);
     println!("with a stale read: {report}\n");
-    assert!(matches!(report.verdict, Verdict::Illegal(_)));
+    assert!(matches!(report.linearizability, Linearizability::Illegal(_)));
 
     // Without reads there is nothing to check, which does not count as a pass.
     let report = check(&valid[..2], CHECK_TIMEOUT);

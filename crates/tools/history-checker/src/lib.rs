@@ -3,7 +3,7 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use history_checker::{Invocation, ReturnValue, Operation, Verdict, check};
+//! use history_checker::{Invocation, ReturnValue, Operation, Linearizability, check};
 //!
 //! let put = Invocation::Put { key: "k".into(), value: "v".into() };
 //! let get = Invocation::Get { key: "k".into() };
@@ -13,16 +13,17 @@
 //!     Operation::invoked(2, 2, 30, get).completed(40, ReturnValue::Value(None)),
 //! ];
 //! let report = check(&history, Duration::from_secs(10));
-//! assert!(matches!(report.verdict, Verdict::Illegal(_)));
+//! assert!(matches!(report.linearizability, Linearizability::Illegal(_)));
 //! ```
 //!
 //! # Guarantees
 //!
-//! - [`check`] returns [`Verdict::Ok`] only if it found a linearization: a sequential order that
-//!   respects real time and produces every recorded result.
-//! - It returns [`Verdict::Illegal`] only if none exists, and includes a small counterexample.
-//! - If time or memory runs out, it returns [`Verdict::Unknown`]. Neither that nor a history with
-//!   nothing to check counts as [passed](CheckReport::passed).
+//! - [`check`] returns [`Linearizability::Ok`] only if it found a linearization: a sequential order
+//!   that respects real time and produces every recorded result.
+//! - It returns [`Linearizability::Illegal`] only if none exists, and includes a small
+//!   counterexample.
+//! - If time or memory runs out, it returns [`Linearizability::Unknown`]. Neither that nor a
+//!   history with nothing to check counts as [passed](CheckReport::passed).
 //! - [`read`] does not panic on any input, and [`check`] does not panic on any history that
 //!   [`read`] accepts.
 //!
@@ -60,6 +61,8 @@ pub use file::{
     Error, FORMAT_VERSION, History, HistoryHeader, MAX_LINE_LEN, Mark, MarkKind, Writer, read,
 };
 pub use history::{ByteString, Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep};
-pub use linearizable::{CheckReport, Counterexample, Counts, LimitExceeded, Verdict, check};
-pub use serializable::{Dependency, TxnVerdict, check_serializable};
+pub use linearizable::{
+    CheckReport, Counterexample, Counts, LimitExceeded, Linearizability, check,
+};
+pub use serializable::{Dependency, Serializability, check_serializable};
 pub use timeline::{MAX_DISPLAYED_OPERATIONS, timeline};

@@ -29,14 +29,14 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckReport {
     /// Whether the history is linearizable.
-    pub verdict: Verdict,
+    pub linearizability: Linearizability,
     /// Statistics on how much was checked.
     pub counts: Counts,
 }
 
 /// The conclusion of a linearizability check.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
+pub enum Linearizability {
     /// The history of every checked key is linearizable.
     Ok,
     /// The history of at least one key is not linearizable.
@@ -107,7 +107,7 @@ impl CheckReport {
     /// nothing about transactions or [skipped keys](Counts::skipped_keys).
     #[must_use]
     pub fn passed(&self) -> bool {
-        self.verdict == Verdict::Ok && !self.is_vacuous()
+        self.linearizability == Linearizability::Ok && !self.is_vacuous()
     }
 }
 
@@ -138,9 +138,10 @@ pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
                 SearchResult::Linearizable => {}
                 SearchResult::NotLinearizable => {
                     let deadline = deadline.min(Instant::now() + shrink_timeout);
-                    let verdict =
-                        Verdict::Illegal(Box::new(shrink_violation(key, entries, deadline)));
-                    return CheckReport { verdict, counts };
+                    let linearizability = Linearizability::Illegal(Box::new(shrink_violation(
+                        key, entries, deadline,
+                    )));
+                    return CheckReport { linearizability, counts };
                 }
                 SearchResult::OutOfTime => out_of_time.push((key, entries)),
                 SearchResult::OutOfMemory => out_of_memory += 1,
@@ -148,14 +149,14 @@ pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
         }
     }
 
-    let verdict = match (out_of_time.len(), out_of_memory) {
-        (0, 0) => Verdict::Ok,
-        (0, keys) => Verdict::Unknown(LimitExceeded::Memory { keys }),
+    let linearizability = match (out_of_time.len(), out_of_memory) {
+        (0, 0) => Linearizability::Ok,
+        (0, keys) => Linearizability::Unknown(LimitExceeded::Memory { keys }),
         (timed_out, _) => {
-            Verdict::Unknown(LimitExceeded::Deadline { keys: timed_out + out_of_memory })
+            Linearizability::Unknown(LimitExceeded::Deadline { keys: timed_out + out_of_memory })
         }
     };
-    CheckReport { verdict, counts }
+    CheckReport { linearizability, counts }
 }
 
 /// Counts the operations by outcome.
@@ -368,7 +369,7 @@ fn last_to_return(entries: &[Entry<'_>]) -> usize {
 
 impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.verdict)?;
+        writeln!(f, "{}", self.linearizability)?;
         write!(f, "{}", self.counts)?;
         if self.is_vacuous() {
             write!(f, "\nvacuous: no result could have revealed a violation")?;
@@ -377,7 +378,7 @@ impl fmt::Display for CheckReport {
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for Linearizability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ok => write!(f, "linearizable"),

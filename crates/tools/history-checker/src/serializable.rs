@@ -44,7 +44,7 @@ impl Dependency {
 
 /// The result of [`check_serializable`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TxnVerdict {
+pub enum Serializability {
     /// The history is strictly serializable. Holds the number of committed transactions checked.
     Ok(usize),
     /// The history is not strictly serializable. Holds a description of the anomaly.
@@ -137,10 +137,10 @@ fn parse_element(value: &serde_json::Value) -> Option<Element> {
 ///
 /// Other kinds of steps are skipped, as are keys that are written other than by appending unique
 /// elements. If a step was skipped and no anomaly is found, the verdict is
-/// [`TxnVerdict::Incomplete`].
+/// [`Serializability::Incomplete`].
 #[must_use]
-pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
-    try_check(history).unwrap_or_else(|anomaly| TxnVerdict::Illegal(anomaly.description))
+pub fn check_serializable(history: &[Operation]) -> Serializability {
+    try_check(history).unwrap_or_else(|anomaly| Serializability::Illegal(anomaly.description))
 }
 
 /// Returns the keys that are written other than by a transaction that appends a unique element.
@@ -173,7 +173,7 @@ fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
 }
 
 /// Checks like [`check_serializable`], but returns a violation as an error with its transactions.
-pub(crate) fn try_check(history: &[Operation]) -> Result<TxnVerdict, Anomaly> {
+pub(crate) fn try_check(history: &[Operation]) -> Result<Serializability, Anomaly> {
     let txns =
         history.iter().filter(|operation| matches!(operation.action, Invocation::Txn { .. }));
     let skipped_keys = keys_without_lists(history);
@@ -194,9 +194,9 @@ pub(crate) fn try_check(history: &[Operation]) -> Result<TxnVerdict, Anomaly> {
     let txns = 0..checker.txns.len();
     let incomplete = txns.clone().filter(|txn| checker.is_incomplete(*txn)).count();
     if incomplete > 0 {
-        return Ok(TxnVerdict::Incomplete(incomplete));
+        return Ok(Serializability::Incomplete(incomplete));
     }
-    Ok(TxnVerdict::Ok(txns.filter(|txn| checker.is_committed(*txn)).count()))
+    Ok(Serializability::Ok(txns.filter(|txn| checker.is_committed(*txn)).count()))
 }
 
 impl<'a> Checker<'a> {

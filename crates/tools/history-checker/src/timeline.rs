@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use crate::{
     file::{History, Mark},
     history::{Completion, Invocation, Operation, StepKind, TxnStep, quote},
-    linearizable::{CheckReport, Counterexample, Verdict},
-    serializable::{Anomaly, TxnVerdict, try_check},
+    linearizable::{CheckReport, Counterexample, Linearizability},
+    serializable::{Anomaly, Serializability, try_check},
 };
 
 /// Maximum number of operations on a page. Those closest to the violation are kept, or else the
@@ -80,14 +80,14 @@ impl Violation {
 
 fn page_data(history: &History, report: &CheckReport) -> Value {
     let mut violations = Vec::new();
-    if let Verdict::Illegal(violation) = &report.verdict {
+    if let Linearizability::Illegal(violation) = &report.linearizability {
         violations.push(Violation::of_key(violation));
     }
-    let txn_verdict = match try_check(&history.operations) {
+    let serializability = match try_check(&history.operations) {
         Ok(verdict) => verdict,
         Err(anomaly) => {
             violations.push(Violation::of_txns(&anomaly, &history.operations));
-            TxnVerdict::Illegal(anomaly.description)
+            Serializability::Illegal(anomaly.description)
         }
     };
 
@@ -108,10 +108,10 @@ fn page_data(history: &History, report: &CheckReport) -> Value {
     let (row_labels, rows) = assign_rows(&selected);
     let operations =
         selected.iter().zip(rows).map(|(op, row)| operation_to_json(op, row, &key_indexes));
-    let (kind, text) = describe_verdict(report, &txn_verdict);
+    let (kind, text) = describe_verdict(report, &serializability);
     json!({
         "verdict": {"kind": kind, "text": text},
-        "checks": describe_checks(report, &txn_verdict),
+        "checks": describe_checks(report, &serializability),
         "header": history.header,
         "omitted": omitted,
         "violations": violations.iter().map(Violation::to_json).collect::<Value>(),
@@ -123,36 +123,38 @@ fn page_data(history: &History, report: &CheckReport) -> Value {
 }
 
 /// Returns the CSS class and the text of the verdict on both keys and transactions.
-fn describe_verdict(report: &CheckReport, txns: &TxnVerdict) -> (&'static str, &'static str) {
-    match (&report.verdict, txns) {
-        (Verdict::Illegal(_), _) => ("illegal", "not linearizable"),
-        (_, TxnVerdict::Illegal(_)) => ("illegal", "not strictly serializable"),
-        (Verdict::Unknown(_), _) => ("unknown", "no verdict"),
-        (_, TxnVerdict::Incomplete(_)) => ("unknown", "some transactions are unchecked"),
+fn describe_verdict(report: &CheckReport, txns: &Serializability) -> (&'static str, &'static str) {
+    match (&report.linearizability, txns) {
+        (Linearizability::Illegal(_), _) => ("illegal", "not linearizable"),
+        (_, Serializability::Illegal(_)) => ("illegal", "not strictly serializable"),
+        (Linearizability::Unknown(_), _) => ("unknown", "no verdict"),
+        (_, Serializability::Incomplete(_)) => ("unknown", "some transactions are unchecked"),
         _ if report.counts.skipped_keys > 0 => ("unknown", "some keys are unchecked"),
-        (_, TxnVerdict::Ok(0)) if report.is_vacuous() => ("unknown", "nothing to check"),
-        (_, TxnVerdict::Ok(0)) => ("ok", "linearizable"),
-        (_, TxnVerdict::Ok(_)) => ("ok", "strictly serializable"),
+        (_, Serializability::Ok(0)) if report.is_vacuous() => ("unknown", "nothing to check"),
+        (_, Serializability::Ok(0)) => ("ok", "linearizable"),
+        (_, Serializability::Ok(_)) => ("ok", "strictly serializable"),
     }
 }
 
 /// Returns a line on the single-key operations and one on the transactions, if there are any.
-fn describe_checks(report: &CheckReport, txns: &TxnVerdict) -> Vec<String> {
+fn describe_checks(report: &CheckReport, txns: &Serializability) -> Vec<String> {
     let counts = report.counts;
-    let keys = match (&report.verdict, counts.skipped_keys) {
-        (Verdict::Illegal(_), _) => "not linearizable".to_owned(),
-        (Verdict::Unknown(_), _) => report.verdict.to_string(),
-        (Verdict::Ok, 0) if report.is_vacuous() => "no result to check".to_owned(),
-        (Verdict::Ok, 0) => format!("linearizable ({} reads checked)", counts.checked_reads),
-        (Verdict::Ok, keys) => {
+    let keys = match (&report.linearizability, counts.skipped_keys) {
+        (Linearizability::Illegal(_), _) => "not linearizable".to_owned(),
+        (Linearizability::Unknown(_), _) => report.linearizability.to_string(),
+        (Linearizability::Ok, 0) if report.is_vacuous() => "no result to check".to_owned(),
+        (Linearizability::Ok, 0) => {
+            format!("linearizable ({} reads checked)", counts.checked_reads)
+        }
+        (Linearizability::Ok, keys) => {
             format!("{keys} keys are unchecked, because transactions write them")
         }
     };
     let txns = match txns {
-        TxnVerdict::Ok(0) => "none is known to have committed".to_owned(),
-        TxnVerdict::Ok(_) => "strictly serializable".to_owned(),
-        TxnVerdict::Illegal(_) => "not strictly serializable".to_owned(),
-        TxnVerdict::Incomplete(count) => format!("{count} have steps that cannot be checked"),
+        Serializability::Ok(0) => "none is known to have committed".to_owned(),
+        Serializability::Ok(_) => "strictly serializable".to_owned(),
+        Serializability::Illegal(_) => "not strictly serializable".to_owned(),
+        Serializability::Incomplete(count) => format!("{count} have steps that cannot be checked"),
     };
 
     let mut lines = Vec::new();

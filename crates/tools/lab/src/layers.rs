@@ -5,7 +5,7 @@ mod shards;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use history_checker::{Invocation, Verdict};
+use history_checker::{Invocation, Linearizability};
 use layer_suites::{
     Layer::{Shardkv, Txn2pc},
     simulation::{
@@ -169,11 +169,11 @@ fn access_key<S: SimStore>(
 
 /// Checks the clients' history whenever it has grown.
 #[derive(Default)]
-struct Linearizability {
+struct HistoryCheck {
     checked: usize,
 }
 
-impl Linearizability {
+impl HistoryCheck {
     fn check<S: SimStore>(&mut self, cluster: &SimCluster<S>) -> CheckResult {
         let count = cluster.history().len();
         if count == self.checked || count > MAX_CHECKED_OPERATIONS {
@@ -182,8 +182,8 @@ impl Linearizability {
         self.checked = count;
 
         let operations = cluster.world.system.workload().history.operations();
-        let Verdict::Illegal(violation) =
-            history_checker::check(&operations, CHECK_TIMEOUT).verdict
+        let Linearizability::Illegal(violation) =
+            history_checker::check(&operations, CHECK_TIMEOUT).linearizability
         else {
             return Ok(());
         };
@@ -194,7 +194,7 @@ impl Linearizability {
 
 /// One Paxos group, with or without the clients of the key/value store.
 struct Replicas {
-    history: Linearizability,
+    history: HistoryCheck,
     nodes: Vec<NodeId>,
     spare: Option<NodeId>,
     replacing: Option<Replacement>,
@@ -231,7 +231,7 @@ impl Replicas {
     fn build(Setup { plan, group, workload, .. }: Setup, presenter: Groups) -> (Self, KvCluster) {
         let nodes: Vec<_> = (1..=group.replicas + group.spares).map(NodeId).collect();
         let spare = if group.spares > 0 { nodes.last().copied() } else { None };
-        let layer = Self { history: Linearizability::default(), nodes, spare, replacing: None };
+        let layer = Self { history: HistoryCheck::default(), nodes, spare, replacing: None };
 
         let mut cluster =
             KvCluster::new(kv::Params { group, workload, ..kv::Params::new(0) }, plan);
@@ -290,7 +290,7 @@ impl Layer for Replicas {
 }
 
 /// A view service and its servers.
-struct Servers(Linearizability);
+struct Servers(HistoryCheck);
 
 impl Servers {
     fn start(Setup { plan, group, workload, clients }: Setup, is_durable: bool) -> Session<Self> {
@@ -310,7 +310,7 @@ impl Servers {
             }
             introduction = "n1 is the primary and n2 its backup. Each server keeps a log.";
         }
-        Session::new(Self(Linearizability::default()), cluster, introduction)
+        Session::new(Self(HistoryCheck::default()), cluster, introduction)
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use history_checker::{Operation, StepKind, TxnStep, TxnVerdict, check_serializable};
+use history_checker::{Operation, Serializability, StepKind, TxnStep, check_serializable};
 use protocol::Rng;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -251,10 +251,12 @@ impl Bank {
 
         let resolved = shared.resolve_in_doubt(&client).await;
         let serializable = match check_serializable(&shared.history.borrow()) {
-            TxnVerdict::Ok(0) => Err(check_failed("no list transaction completed")),
-            TxnVerdict::Ok(_) => Ok(()),
-            TxnVerdict::Incomplete(_) => Err(check_failed("some transactions cannot be checked")),
-            TxnVerdict::Illegal(violation) => Err(check_failed(violation)),
+            Serializability::Ok(0) => Err(check_failed("no list transaction completed")),
+            Serializability::Ok(_) => Ok(()),
+            Serializability::Incomplete(_) => {
+                Err(check_failed("some transactions cannot be checked"))
+            }
+            Serializability::Illegal(violation) => Err(check_failed(violation)),
         };
 
         vec![

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, rc::Rc, time::Duration};
 
-use history_checker::{Completion, Operation, Verdict};
+use history_checker::{Completion, Linearizability, Operation};
 
 use crate::{
     Connections, Error, Recorder, RecordingClient, check_failed,
@@ -97,11 +97,13 @@ async fn check_linearizable(recorder: &Recorder) -> Result<(), Error> {
     // On another thread, so that signals are still handled.
     let search = tokio::task::spawn_blocking(move || history_checker::check(&operations, TIMEOUT));
     let report = search.await.map_err(check_failed)?;
-    match &report.verdict {
-        Verdict::Illegal(violation) => Err(check_failed(violation)),
-        Verdict::Unknown(_) => Err(check_failed("the checker timed out")),
-        Verdict::Ok if report.is_vacuous() => Err(check_failed("the history has nothing to check")),
-        Verdict::Ok => Ok(()),
+    match &report.linearizability {
+        Linearizability::Illegal(violation) => Err(check_failed(violation)),
+        Linearizability::Unknown(_) => Err(check_failed("the checker timed out")),
+        Linearizability::Ok if report.is_vacuous() => {
+            Err(check_failed("the history has nothing to check"))
+        }
+        Linearizability::Ok => Ok(()),
     }
 }
 

@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use protocol::Time;
 use shardkv::{
     Error,
-    layer::{OpenRequests, Request, Route, Runner, Verdict},
+    layer::{OpenRequests, ReplyKind, Request, Route, Runner},
     task::Task,
 };
 use table::Timestamp;
@@ -175,17 +175,17 @@ struct OwnRequest<'a> {
 impl Request for OwnRequest<'_> {
     type Reply = ShardReply;
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, ShardReply)> {
-        let (verdict, reply) = self.request.on_reply(bytes)?;
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, ShardReply)> {
+        let (kind, reply) = self.request.on_reply(bytes)?;
         if let ShardReply::Response(Response::ClockBehind(time))
         | ShardReply::QueryResult(QueryResult::ClockBehind(time)) = reply
         {
             self.client.correct_clock(time);
         }
-        if verdict == Verdict::Retry {
+        if kind == ReplyKind::Retry {
             self.attempts.was_turned_away = true;
         }
-        Some((verdict, reply))
+        Some((kind, reply))
     }
 
     fn may_wait(&self) -> bool {

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 
 use cluster::{Client, Error};
 use history_checker::{
-    Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep, TxnVerdict,
+    Completion, Invocation, Operation, ReturnValue, Serializability, StepKind, TxnStep,
     check_serializable,
 };
 use protocol::Rng;
@@ -141,9 +141,9 @@ impl Lists {
 
     fn check(&self) -> u64 {
         match check_serializable(&self.transactions.borrow()) {
-            TxnVerdict::Ok(committed) => committed as u64,
-            TxnVerdict::Illegal(anomaly) => panic!("gateway history: {anomaly}"),
-            TxnVerdict::Incomplete(count) => panic!("{count} transactions cannot be checked"),
+            Serializability::Ok(committed) => committed as u64,
+            Serializability::Illegal(anomaly) => panic!("gateway history: {anomaly}"),
+            Serializability::Incomplete(count) => panic!("{count} transactions cannot be checked"),
         }
     }
 }

@@ -23,7 +23,7 @@ use paxosrsm::{Codec, StateMachine, client::Connections, sessions::Sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
     WriteRequest,
-    layer::{OpenRequests, Request, Route, Verdict},
+    layer::{OpenRequests, ReplyKind, Request, Route},
 };
 use tokio::time::{sleep, timeout};
 use txn2pc::{
@@ -315,7 +315,7 @@ impl Request for Retry {
         Some(self.0.to_bytes())
     }
 
-    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Self::Reply)> {
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, Self::Reply)> {
         self.0.on_reply(bytes)
     }
 }

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use history_checker::{ByteString, Completion, Invocation, Operation, ReturnValue, Verdict, check};
+use history_checker::{
+    ByteString, Completion, Invocation, Linearizability, Operation, ReturnValue, check,
+};
 
 use super::generator::{Rng, Workload, generate_history};
 
@@ -35,7 +37,7 @@ fn assert_detected(workload: Workload, inject: Injector) {
         let Some(broken) = inject(&valid, &mut Rng::new(seed)) else { return };
         assert_ne!(valid, broken, "seed {seed}: the injection changed nothing");
         let report = check(&broken, CHECK_TIMEOUT);
-        let Verdict::Illegal(violation) = &report.verdict else {
+        let Linearizability::Illegal(violation) = &report.linearizability else {
             panic!("seed {seed}: anomaly not detected: {report}");
         };
         if violation.counterexample.len() > MAX_COUNTEREXAMPLE_LEN {
@@ -253,6 +255,9 @@ fn duplicate_version_is_detected() {
         let version = ops[puts[0]].version;
         ops[*same_key.expect("two puts share a key")].version = version;
         let report = check(&ops, CHECK_TIMEOUT);
-        assert!(matches!(report.verdict, Verdict::Illegal(_)), "seed {seed}: {report}");
+        assert!(
+            matches!(report.linearizability, Linearizability::Illegal(_)),
+            "seed {seed}: {report}"
+        );
     });
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use history_checker::{ByteString, Completion, Invocation, Operation, ReturnValue, Verdict, check};
+use history_checker::{
+    ByteString, Completion, Invocation, Linearizability, Operation, ReturnValue, check,
+};
 
 use super::{
     brute_force,
@@ -92,9 +94,13 @@ fn assert_agrees_with_brute_force(generate: fn(&mut Rng) -> Vec<Operation>) {
         let history = generate(&mut Rng::new(seed));
         let is_legal = brute_force::is_linearizable(&history);
         let report = check(&history, Duration::from_secs(60));
-        assert_eq!(report.verdict == Verdict::Ok, is_legal, "{history:#?}\n{report}");
+        assert_eq!(
+            report.linearizability == Linearizability::Ok,
+            is_legal,
+            "{history:#?}\n{report}"
+        );
         verdict_counts[usize::from(is_legal)] += 1;
-        if let Verdict::Illegal(violation) = &report.verdict {
+        if let Linearizability::Illegal(violation) = &report.linearizability {
             // The counterexample must stay illegal when all other outcomes are unknown.
             let is_in_counterexample =
                 |op: &Operation| violation.counterexample.iter().any(|kept| kept.id == op.id);

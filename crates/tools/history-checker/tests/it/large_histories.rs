@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use history_checker::{Completion, Verdict, check};
+use history_checker::{Completion, Linearizability, check};
 
 use super::generator::{Workload, generate_history};
 
@@ -58,8 +58,14 @@ fn finds_one_wrong_read_among_many_clients() {
         let report = check(&ops, CHECK_TIMEOUT);
         // With deletes in the workload, a missing value may be legal.
         if weights[3] == 0 {
-            assert!(matches!(report.verdict, Verdict::Illegal(_)), "{weights:?}: {report}");
+            assert!(
+                matches!(report.linearizability, Linearizability::Illegal(_)),
+                "{weights:?}: {report}"
+            );
         }
-        assert!(!matches!(report.verdict, Verdict::Unknown(_)), "{weights:?}: {report}");
+        assert!(
+            !matches!(report.linearizability, Linearizability::Unknown(_)),
+            "{weights:?}: {report}"
+        );
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use history_checker::{
-    Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep, TxnVerdict,
+    Completion, Invocation, Operation, ReturnValue, Serializability, StepKind, TxnStep,
     check_serializable,
 };
 
@@ -24,7 +24,7 @@ fn txn(id: u64, (call_time, return_time): (u64, u64), steps: &[&str]) -> Operati
 
 fn assert_illegal(history: &[Operation], expected: &str) {
     match check_serializable(history) {
-        TxnVerdict::Illegal(message) => {
+        Serializability::Illegal(message) => {
             assert!(message.contains(expected), "{expected}: {message}");
         }
         _ => panic!("anomaly not detected: {expected}"),
@@ -38,13 +38,13 @@ fn serializable_history_is_accepted() {
         txn(2, (1, 8), &["r x", "a x 2", "r x 2"]),
         txn(3, (10, 20), &["r x 2 1", "r y 1"]),
     ];
-    assert_eq!(check_serializable(&history), TxnVerdict::Ok(3));
+    assert_eq!(check_serializable(&history), Serializability::Ok(3));
     let mut unknown = txn(4, (11, 12), &["a x 4"]);
     unknown.outcome = Completion::Unknown;
     unknown.return_time = None;
     let late = txn(5, (30, 31), &["r x 2 1 4"]);
     let [a, b, c] = history;
-    assert_eq!(check_serializable(&[a, b, c, unknown, late]), TxnVerdict::Ok(4));
+    assert_eq!(check_serializable(&[a, b, c, unknown, late]), Serializability::Ok(4));
 }
 
 #[test]
@@ -121,11 +121,11 @@ fn unsupported_steps_neither_pass_nor_fail() {
     let Invocation::Txn { steps } = &mut writer.action else { unreachable!() };
     steps.push(TxnStep { kind: StepKind::Write, key: b"x".to_vec(), value: json!(["7"]) });
     let reader = txn(2, (6, 9), &["r x 7", "r y 1"]);
-    assert_eq!(check_serializable(&[writer.clone(), reader]), TxnVerdict::Incomplete(2));
+    assert_eq!(check_serializable(&[writer.clone(), reader]), Serializability::Incomplete(2));
     // The other steps of such a transaction are still checked.
     assert_illegal(&[writer, txn(2, (6, 9), &["r y"])], "ended before");
     let same_element = [txn(1, (0, 5), &["a x 1"]), txn(2, (0, 5), &["a x 1"])];
-    assert_eq!(check_serializable(&same_element), TxnVerdict::Incomplete(2));
+    assert_eq!(check_serializable(&same_element), Serializability::Incomplete(2));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn half_applied_transaction_of_unknown_outcome_is_detected() {
     let writer = Operation { outcome: Completion::Unknown, return_time: None, ..writer };
     assert_illegal(&[writer.clone(), txn(2, (6, 9), &["r x 1", "r y"])], "did not see");
     let not_applied = [writer, txn(2, (6, 9), &["r x", "r y"])];
-    assert_eq!(check_serializable(&not_applied), TxnVerdict::Ok(1));
+    assert_eq!(check_serializable(&not_applied), Serializability::Ok(1));
 }
 
 #[test]

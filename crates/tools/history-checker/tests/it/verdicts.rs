@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use history_checker::{
-    Invocation, LimitExceeded, Operation, ReturnValue, StepKind, TxnStep, Verdict, check,
+    Invocation, LimitExceeded, Linearizability, Operation, ReturnValue, StepKind, TxnStep, check,
 };
 
 use super::generator::{Rng, Workload, generate_history};
@@ -33,7 +33,7 @@ fn returned(value: &str) -> ReturnValue {
 fn vacuous_check_does_not_pass() {
     let empty = check(&[], CHECK_TIMEOUT);
     assert!(empty.is_vacuous() && !empty.passed());
-    assert_eq!(empty.verdict, Verdict::Ok);
+    assert_eq!(empty.linearizability, Linearizability::Ok);
 
     let all_unknown: Vec<_> = (0..9).map(|id| put(id, id, id, "x")).collect();
     let all_unknown = check(&all_unknown, CHECK_TIMEOUT);
@@ -53,8 +53,8 @@ fn unknown_write_applies_after_its_call_or_never() {
     let read = get(2, 2, 30).completed(40, returned("x"));
     assert!(check(&[put(1, 1, 10, "x"), read.clone()], CHECK_TIMEOUT).passed());
     assert!(matches!(
-        check(&[put(1, 1, 41, "x"), read], CHECK_TIMEOUT).verdict,
-        Verdict::Illegal(_)
+        check(&[put(1, 1, 41, "x"), read], CHECK_TIMEOUT).linearizability,
+        Linearizability::Illegal(_)
     ));
     let read_missing = get(2, 2, 30).completed(40, ReturnValue::Value(None));
     assert!(check(&[put(1, 1, 10, "x"), read_missing], CHECK_TIMEOUT).passed());
@@ -63,7 +63,7 @@ fn unknown_write_applies_after_its_call_or_never() {
 #[test]
 fn failed_write_has_no_effect() {
     let ops = [put(1, 1, 10, "x").failed(20), get(2, 2, 15).completed(40, returned("x"))];
-    assert!(matches!(check(&ops, CHECK_TIMEOUT).verdict, Verdict::Illegal(_)));
+    assert!(matches!(check(&ops, CHECK_TIMEOUT).linearizability, Linearizability::Illegal(_)));
 }
 
 #[test]
@@ -71,7 +71,10 @@ fn program_order_breaks_timestamp_ties() {
     let write = put(1, 1, 10, "x").completed(20, ReturnValue::Done);
     let missing = ReturnValue::Value(None);
     let same_client = [write.clone(), get(2, 1, 20).completed(30, missing.clone())];
-    assert!(matches!(check(&same_client, CHECK_TIMEOUT).verdict, Verdict::Illegal(_)));
+    assert!(matches!(
+        check(&same_client, CHECK_TIMEOUT).linearizability,
+        Linearizability::Illegal(_)
+    ));
     let other_client = [write, get(2, 2, 20).completed(30, missing)];
     assert!(check(&other_client, CHECK_TIMEOUT).passed());
 }
@@ -90,7 +93,7 @@ fn counterexample_omits_irrelevant_operations() {
         }
     }
     let report = check(&ops, CHECK_TIMEOUT);
-    let Verdict::Illegal(violation) = &report.verdict else { panic!("{report}") };
+    let Linearizability::Illegal(violation) = &report.linearizability else { panic!("{report}") };
     assert_eq!(
         violation.counterexample.iter().map(|op| op.id).collect::<Vec<_>>(),
         [1001, 1002, 1003]
@@ -128,10 +131,10 @@ fn keys_written_by_transactions_are_skipped_and_counted() {
     };
     let read = get(2, 2, 30).completed(40, returned("x"));
     let report = check(&[txn(StepKind::Write), read.clone()], CHECK_TIMEOUT);
-    assert_eq!((report.verdict, report.counts.skipped_keys), (Verdict::Ok, 1));
+    assert_eq!((report.linearizability, report.counts.skipped_keys), (Linearizability::Ok, 1));
     assert_eq!((report.counts.transactions, report.counts.checked_reads), (1, 0));
     let report = check(&[txn(StepKind::Read), put(1, 1, 1, "y"), read], CHECK_TIMEOUT);
-    assert!(matches!(report.verdict, Verdict::Illegal(_)));
+    assert!(matches!(report.linearizability, Linearizability::Illegal(_)));
 }
 
 /// Returns a history with a huge search space: 60 concurrent compare-and-swaps on four values, then
@@ -161,7 +164,10 @@ fn timeout_yields_unknown_verdict() {
     let report = check(&ops, Duration::ZERO);
     assert!(started.elapsed() < Duration::from_secs(5));
     assert!(
-        matches!(report.verdict, Verdict::Unknown(LimitExceeded::Deadline { keys: 1 })),
+        matches!(
+            report.linearizability,
+            Linearizability::Unknown(LimitExceeded::Deadline { keys: 1 })
+        ),
         "{report}"
     );
     assert!(!report.passed());
@@ -169,7 +175,7 @@ fn timeout_yields_unknown_verdict() {
 
 #[test]
 fn unlimited_timeout_gives_a_verdict() {
-    assert_eq!(check(&[put(1, 1, 1, "x")], Duration::MAX).verdict, Verdict::Ok);
+    assert_eq!(check(&[put(1, 1, 1, "x")], Duration::MAX).linearizability, Linearizability::Ok);
 }
 
 /// The key never had the value "paq", but it did have the prefix "pa".
@@ -189,5 +195,5 @@ fn swap_expecting_impossible_value_does_not_hide_append() {
         Operation::invoked(4, 4, 30, cas("paq", "y")).completed(40, ReturnValue::Swapped(false)),
         get(5, 5, 50).completed(60, returned("z")),
     ];
-    assert_eq!(check(&history, CHECK_TIMEOUT).verdict, Verdict::Ok);
+    assert_eq!(check(&history, CHECK_TIMEOUT).linearizability, Linearizability::Ok);
 }

@@ -22,7 +22,7 @@ use txn2pc::{
     layer::{Outcome, TxnStatus},
 };
 
-use super::{CLIENT_DELAY, CLIENTS, Linearizability, Setup, access_key, client, warm_up};
+use super::{CLIENT_DELAY, CLIENTS, HistoryCheck, Setup, access_key, client, warm_up};
 use crate::{
     arguments::Arguments,
     session::{Layer, Session},
@@ -35,7 +35,7 @@ const SHARDS_PER_GROUP: u16 = 2;
 
 /// A shardmaster and its groups, whose clients use either single keys or transactions.
 pub(super) struct Shards {
-    history: Linearizability,
+    history: HistoryCheck,
     /// The clients that run transactions.
     coordinators: Vec<Coordinator>,
 }
@@ -88,7 +88,7 @@ impl Shards {
         };
 
         warm_up(&mut cluster);
-        let layer = Self { history: Linearizability::default(), coordinators };
+        let layer = Self { history: HistoryCheck::default(), coordinators };
         Ok(Session::new(layer, cluster, introduction))
     }
 

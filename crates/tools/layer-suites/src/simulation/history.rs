@@ -6,7 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use history_checker::{Completion, Invocation, Operation, ReturnValue, Verdict, check_appends};
+use history_checker::{
+    Completion, Invocation, Linearizability, Operation, ReturnValue, check_appends,
+};
 use protocol::{Rng, Time};
 
 /// The time limit of the linearizability check. It usually takes a few milliseconds.
@@ -185,7 +187,7 @@ pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> O
 
 pub fn assert_linearizable(operations: &[Operation]) {
     let report = history_checker::check(operations, CHECK_TIMEOUT);
-    if let Verdict::Illegal(violation) = &report.verdict {
+    if let Linearizability::Illegal(violation) = &report.linearizability {
         trace_key(operations, &violation.key, violation.culprit.return_time.unwrap_or(u64::MAX));
         let lines: Vec<_> = violation.counterexample.iter().map(Operation::to_string).collect();
         panic!(
@@ -196,7 +198,7 @@ pub fn assert_linearizable(operations: &[Operation]) {
             lines.join("\n")
         );
     }
-    assert!(report.verdict == Verdict::Ok, "the checker gave up: {report}");
+    assert!(report.linearizability == Linearizability::Ok, "the checker gave up: {report}");
     // A vacuous history has no result that could reveal a violation. Tolerate that only in a short
     // one, which may consist of writes only.
     assert!(!report.is_vacuous() || report.counts.ok <= 50, "nothing was checked: {report}");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use history_checker::{TxnVerdict, Verdict};
+use history_checker::{Linearizability, Serializability};
 use serde_json::json;
 
 use super::history_page::{self, CHECK_TIMEOUT, HtmlFlag};
@@ -68,11 +68,11 @@ pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Res
     if let Some(html) = html {
         history_page::write(&html, &history, &report)?;
     }
-    let txn_verdict = history_checker::check_serializable(&history.operations);
+    let serializability = history_checker::check_serializable(&history.operations);
 
     let linearizable = judge_keys(&report);
-    let serializable = judge_txns(&txn_verdict);
-    let is_vacuous = report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0);
+    let serializable = judge_txns(&serializability);
+    let is_vacuous = report.is_vacuous() && serializability == Serializability::Ok(0);
     let verdict = match (linearizable, serializable) {
         (Outcome::Fail, _) | (_, Outcome::Fail) => Outcome::Fail,
         (Outcome::Pass, Outcome::Pass) if is_vacuous => {
@@ -95,9 +95,11 @@ pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Res
             },
         })),
         Format::Table | Format::Plain => {
-            let txns = match &txn_verdict {
-                TxnVerdict::Ok(0) => String::new(),
-                TxnVerdict::Ok(count) => format!("; serializable: pass ({count} transactions)"),
+            let txns = match &serializability {
+                Serializability::Ok(0) => String::new(),
+                Serializability::Ok(count) => {
+                    format!("; serializable: pass ({count} transactions)")
+                }
                 _ => format!("; serializable: {serializable}"),
             };
             output::print_line(format!(
@@ -112,13 +114,13 @@ pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Res
 
 /// Returns the verdict on the single-key operations, and prints the reason unless they pass.
 fn judge_keys(report: &history_checker::CheckReport) -> Outcome {
-    match (&report.verdict, report.counts.skipped_keys) {
-        (Verdict::Ok, 0) => Outcome::Pass,
-        (Verdict::Illegal(violation), _) => {
+    match (&report.linearizability, report.counts.skipped_keys) {
+        (Linearizability::Ok, 0) => Outcome::Pass,
+        (Linearizability::Illegal(violation), _) => {
             eprintln!("{violation}");
             Outcome::Fail
         }
-        (Verdict::Ok, keys) => {
+        (Linearizability::Ok, keys) => {
             eprintln!("not checked: single operations on {keys} keys that transactions write");
             Outcome::Unknown
         }
@@ -130,14 +132,14 @@ fn judge_keys(report: &history_checker::CheckReport) -> Outcome {
 }
 
 /// Returns the verdict on the transactions, and prints the reason unless they pass.
-fn judge_txns(verdict: &TxnVerdict) -> Outcome {
+fn judge_txns(verdict: &Serializability) -> Outcome {
     match verdict {
-        TxnVerdict::Ok(_) => Outcome::Pass,
-        TxnVerdict::Illegal(violation) => {
+        Serializability::Ok(_) => Outcome::Pass,
+        Serializability::Illegal(violation) => {
             eprintln!("the transactions are not serializable: {violation}");
             Outcome::Fail
         }
-        TxnVerdict::Incomplete(count) => {
+        Serializability::Incomplete(count) => {
             eprintln!(
                 "not checked: steps of {count} transactions; only lists of unique elements that \
                  transactions read and append to are supported"

@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::{FutureExt, future::join_all};
 use history_checker::{
-    Invocation, Operation, ReturnValue, StepKind, TxnStep, TxnVerdict, check_serializable,
+    Invocation, Operation, ReturnValue, Serializability, StepKind, TxnStep, check_serializable,
 };
 use process_cluster::{Connections, ProcessCluster, RunOptions, Topology, cluster};
 use protocol::Rng;
@@ -171,7 +171,7 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
         let transactions = join_all((0..6).map(|client| run.transact(client, seed)));
         tokio::join!(counters, transactions, faults);
         let verdict = check_serializable(&run.history.borrow());
-        assert!(matches!(verdict, TxnVerdict::Ok(1..)), "{verdict:?}");
+        assert!(matches!(verdict, Serializability::Ok(1..)), "{verdict:?}");
     };
     tokio::task::LocalSet::new().run_until(test).await;
 }

@@ -15,7 +15,7 @@ pub(super) mod workload;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use history_checker::{StepKind, TxnStep, TxnVerdict, check_serializable};
+use history_checker::{Serializability, StepKind, TxnStep, check_serializable};
 use paxosrsm::{Slot, clerk::AttemptResult, message::ClientRequest};
 use protocol::{Gid, NodeId};
 use shardkv::{ClientId, SeqNum, server::ReplicaContext};
@@ -193,9 +193,9 @@ impl Extension for Txn2pc {
             panic!("{reason}");
         }
         match check_serializable(&txns.history) {
-            TxnVerdict::Ok(_) => {}
-            TxnVerdict::Illegal(reason) => panic!("serializability: {reason}"),
-            TxnVerdict::Incomplete(count) => {
+            Serializability::Ok(_) => {}
+            Serializability::Illegal(reason) => panic!("serializability: {reason}"),
+            Serializability::Incomplete(count) => {
                 panic!("serializability: {count} transactions unchecked")
             }
         }
