@@ -45,8 +45,8 @@ struct Shared {
     node: Option<NodeId>,
     kind: Kind,
     cluster: Arc<OnceLock<ClusterId>>,
-    /// Cancelled once a server has its cluster id.
-    is_new: CancellationToken,
+    /// Signals, by being cancelled, that a server has its cluster id.
+    cluster_known: CancellationToken,
     addrs: Mutex<BTreeMap<NodeId, Addr>>,
     /// What a new node waits for.
     waiting: Mutex<Option<WaitReport>>,
@@ -82,7 +82,7 @@ impl Identity {
         Self(Arc::new(Shared {
             kind: Kind::ClientOfNode,
             cluster: Arc::clone(&self.0.cluster),
-            is_new: self.0.is_new.clone(),
+            cluster_known: self.0.cluster_known.clone(),
             ..Shared::default()
         }))
     }
@@ -105,7 +105,7 @@ impl Identity {
         let identity = Self::new(node, Kind::Server);
         if let Some(cluster) = cluster {
             identity.0.cluster.get_or_init(|| cluster);
-            identity.0.is_new.cancel();
+            identity.0.cluster_known.cancel();
         }
         identity
     }
@@ -138,7 +138,7 @@ impl Identity {
         if self.0.cluster.set(cluster).is_ok() {
             tracing::info!("this node now belongs to cluster {cluster}");
         }
-        self.0.is_new.cancel();
+        self.0.cluster_known.cancel();
     }
 
     /// Sets the members that [`NodeInfo::addrs`] lists.
@@ -184,7 +184,7 @@ impl Identity {
     /// Waits until this node or client may make calls.
     pub(crate) async fn wait_until_ready(&self) {
         if self.0.kind == Kind::Server {
-            self.0.is_new.cancelled().await;
+            self.0.cluster_known.cancelled().await;
         }
     }
 
@@ -214,7 +214,7 @@ impl Identity {
             Kind::Caller => {
                 self.0.cluster.get_or_init(|| expected);
             }
-            Kind::ClientOfNode => self.0.is_new.cancelled().await,
+            Kind::ClientOfNode => self.0.cluster_known.cancelled().await,
             Kind::Founder | Kind::Server => {}
         }
 
@@ -241,7 +241,7 @@ impl Identity {
             return Ok(());
         }
 
-        let _ = timeout(CLUSTER_ID_WAIT, self.0.is_new.cancelled()).await;
+        let _ = timeout(CLUSTER_ID_WAIT, self.0.cluster_known.cancelled()).await;
         let Some(expected) = self.cluster() else {
             return Err(ConnectionRefusal::NotFounded { missing: self.describe_missing() });
         };

@@ -90,8 +90,8 @@ pub struct ShardedStore {
     admins: Vec<Admin>,
     clients: Vec<clients::Client>,
     executor: process::Executor,
-    /// The client of each stream. A stream runs one operation at a time; a client may have several.
-    stream_clients: Vec<usize>,
+    /// The client of each caller. A caller runs one operation at a time; a client may have several.
+    caller_clients: Vec<usize>,
     workload: Workload,
     /// The keys that are also written outside `workload`. The linearizability check skips them.
     shared_keys: BTreeSet<Bytes>,
@@ -138,10 +138,10 @@ impl ShardedStore {
             admins: Vec::new(),
             clients: Vec::new(),
             executor: process::Executor::new(),
-            stream_clients: Vec::new(),
+            caller_clients: Vec::new(),
             workload: Workload::new(
                 params.workload,
-                params.workload.clients * params.streams_per_client,
+                params.workload.clients * params.callers_per_client,
                 plan.fault_phase_end,
             ),
             shared_keys: BTreeSet::new(),
@@ -172,8 +172,8 @@ impl ShardedStore {
         store.add_admin();
         for _ in 0..store.params.workload.clients {
             let client = store.add_random_client();
-            for _ in 0..store.params.streams_per_client {
-                store.add_stream(client);
+            for _ in 0..store.params.callers_per_client {
+                store.add_caller(client);
             }
         }
         store
@@ -235,9 +235,9 @@ impl ShardedStore {
 
     /// Starts the random clients of all layers, and the work that repeats throughout the run.
     fn start(&mut self, io: &mut Io) {
-        for stream in self.workload.random_clients.clone() {
+        for caller in self.workload.random_clients.clone() {
             self.schedule_within(io, Duration::from_millis(50), move |store, io| {
-                store.begin_operation(io, stream);
+                store.begin_operation(io, caller);
             });
         }
         for extension in self.extensions() {

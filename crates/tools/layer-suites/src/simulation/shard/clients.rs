@@ -100,17 +100,17 @@ impl ShardedStore {
         dropped
     }
 
-    /// Adds a stream of sequential operations to `client`. The history records each stream as a
-    /// separate client.
-    pub fn add_stream(&mut self, client: usize) -> usize {
-        self.stream_clients.push(client);
+    /// Adds a caller, which runs one operation at a time, to `client`. The history records each
+    /// caller as a separate client.
+    pub fn add_caller(&mut self, client: usize) -> usize {
+        self.caller_clients.push(client);
         self.workload.history.add_client()
     }
 
-    /// Begins the next operation of a stream, if it has one.
-    pub fn begin_operation(&mut self, io: &mut Io, stream: usize) {
-        let Some(action) = self.workload.begin(stream, io.now, &mut io.rng) else { return };
-        let index = self.stream_clients[stream];
+    /// Begins the next operation of a caller, if it has one.
+    pub fn begin_operation(&mut self, io: &mut Io, caller: usize) {
+        let Some(action) = self.workload.begin(caller, io.now, &mut io.rng) else { return };
+        let index = self.caller_clients[caller];
         let mut client = self.clients[index].shardkv.clone();
 
         // An impatient caller either sets a timeout, or drops the future.
@@ -136,9 +136,9 @@ impl ShardedStore {
                     (Completion::Unknown, None)
                 }
             };
-            store.workload.history.end(stream, io.now.0, result);
+            store.workload.history.end(caller, io.now.0, result);
             store.schedule_within(io, store.params.workload.max_think_time, move |store, io| {
-                store.begin_operation(io, stream);
+                store.begin_operation(io, caller);
             });
         });
     }

@@ -17,7 +17,8 @@ impl StoreLimits {
         size(&mut self.shardkv.max_chunk_bytes, 256, rng);
         size(&mut self.shardkv.max_waiting_calls, 2, rng);
 
-        // Each layer has its own stream, so that a seed draws the same values without the higher layers.
+        // Each layer has its own generator, so that a seed draws the same values without the higher
+        // layers.
         #[cfg(feature = "txn2pc")]
         shrink_txn2pc(&mut self.txn2pc, &mut rng.fork(1), short_rate);
         #[cfg(feature = "datastore")]

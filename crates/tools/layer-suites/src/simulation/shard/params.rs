@@ -26,7 +26,7 @@ pub struct Params {
     pub shards: u16,
     pub scheme: Scheme,
     /// The number of concurrent operations per client.
-    pub streams_per_client: usize,
+    pub callers_per_client: usize,
     /// The mean time between random configuration changes; `None` if only the script makes changes.
     pub change_interval: Option<Duration>,
     /// Whether all groups join at the start and stay, so that only single shards move.
@@ -78,7 +78,7 @@ impl Params {
             workload: WorkloadParams::SCRIPTED,
             shards,
             scheme: Scheme::HashTag,
-            streams_per_client: 1,
+            callers_per_client: 1,
             change_interval: None,
             has_fixed_groups: false,
             limits: StoreLimits::DEFAULT,
@@ -98,7 +98,7 @@ impl Params {
         let mut rng = Rng::new(seed).fork(0x7_AD_E5);
         let mut params = Self { layer: Layer::Txn2pc, ..Self::from_seed(seed) };
         params.workload.clients = rng.below(3) as usize;
-        params.txn_clients = (2 + rng.below(5) as usize).div_ceil(params.streams_per_client);
+        params.txn_clients = (2 + rng.below(5) as usize).div_ceil(params.callers_per_client);
         params.txn_crash_rate = [0, 20, 100][rng.below(3) as usize];
         params
     }
@@ -111,7 +111,7 @@ impl Params {
         params.workload.clients = 1;
         params.txn_clients = 2;
         params.shards = 3 + rng.below(4) as u16;
-        params.streams_per_client = 2 + rng.below(3) as usize;
+        params.callers_per_client = 2 + rng.below(3) as usize;
         params.workload.max_think_time = Duration::from_millis(30);
         params.limits.shrink(&mut rng, 1000);
 
@@ -179,7 +179,7 @@ impl Params {
         let shards = [1, 2, 4, 8, 10][rng.below(5) as usize];
         let mut params = Self::new(3, replicas, shards);
         params.workload = WorkloadParams::random(&mut rng, 8, 16);
-        params.streams_per_client = 1 + rng.below(3) as usize;
+        params.callers_per_client = 1 + rng.below(3) as usize;
 
         if rng.chance(500) {
             params.group.election_timeout = Some(Duration::from_millis(40 << rng.below(3)));

@@ -116,11 +116,11 @@ impl Service for ShardedStore {
     }
 
     fn clients(&self) -> Vec<ClientView> {
-        let streams = client_views(self.workload(), operation_text);
+        let callers = client_views(self.workload(), operation_text);
         let mut views = Vec::new();
         for (number, client) in self.external_clients().enumerate() {
-            let mut view = match self.stream_clients.iter().position(|owner| *owner == client) {
-                Some(stream) => streams[stream].clone(),
+            let mut view = match self.caller_clients.iter().position(|owner| *owner == client) {
+                Some(caller) => callers[caller].clone(),
                 None => ClientView::default(),
             };
             view.name = client_name(number);

@@ -91,12 +91,12 @@ impl ShardedCluster {
     /// Adds `count` clients for single-key operations.
     pub fn add_clients(&mut self, count: usize) -> Vec<usize> {
         let store = &mut self.world.system;
-        let mut streams = Vec::new();
+        let mut callers = Vec::new();
         for _ in 0..count {
             let client = store.add_client(None);
-            streams.push(store.add_stream(client));
+            callers.push(store.add_caller(client));
         }
-        streams
+        callers
     }
 
     /// Adds `count` clients and uses them to set each of `KEYS` to its own name.

@@ -32,7 +32,7 @@ use super::{
     node::{Machine, gid_of},
 };
 use crate::simulation::{code_probes::CodeProbes, history::count_acknowledged};
-use workload::Stream;
+use workload::Caller;
 
 /// The number of notifications that wait for a recovery manager. Further ones are dropped.
 const MAX_NOTIFICATIONS: usize = 1024;
@@ -142,7 +142,7 @@ impl Extension for Txn2pc {
 
     fn pending_work(&self, store: &ShardedStore) -> Vec<String> {
         let mut pending = Vec::new();
-        for (Stream { client, number }, kind) in &store.txns.workload.streams {
+        for (Caller { client, number }, kind) in &store.txns.workload.callers {
             pending.push(format!("transaction (({client}, {number}), {kind:?})"));
         }
         if let Some(step) = &store.txns.pending_plain {
@@ -173,7 +173,7 @@ impl Extension for Txn2pc {
 
     fn check_quiescent(&self, store: &ShardedStore, view: &ClusterView<'_, Node>) -> CheckResult {
         let Transactions { workload, pending_plain, .. } = &store.txns;
-        if !workload.streams.is_empty() || pending_plain.is_some() {
+        if !workload.callers.is_empty() || pending_plain.is_some() {
             return Err("transactions are still pending".into());
         }
         for (node, core) in view.cores() {

@@ -1,7 +1,8 @@
 //! The random transaction workload, which does all that a caller can do.
 //!
 //! It sends fixed and interactive transactions, reads for update, exceeds limits, sets short timeouts,
-//! drops futures, and crashes. Several *streams* of transactions share each client.
+//! drops futures, and crashes. Several *callers* share each client. Each caller runs one
+//! transaction at a time.
 //!
 //! Each kind of transaction checks one invariant:
 //!
@@ -53,9 +54,9 @@ pub(crate) enum TxnKind {
     Large,
 }
 
-/// One of the streams of transactions of a client.
+/// One of the callers that share a client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Stream {
+pub(crate) struct Caller {
     pub client: usize,
     pub number: usize,
 }
@@ -74,8 +75,8 @@ pub(crate) struct TxnWorkload {
     pub history: Vec<Operation>,
     /// Committed transfers and audits.
     pub committed: u64,
-    /// The streams that have not finished, each with its running transaction.
-    pub streams: BTreeMap<Stream, Option<TxnKind>>,
+    /// The callers that have not finished, each with its running transaction.
+    pub callers: BTreeMap<Caller, Option<TxnKind>>,
     in_doubt: Vec<InDoubt>,
     committed_increments: u64,
     /// The number of increments whose outcome is unknown.
@@ -112,25 +113,25 @@ impl ShardedStore {
         self.params.workload.mix.keys.clamp(2, 8)
     }
 
-    /// Adds a client, and starts its streams.
+    /// Adds a client, and starts its callers.
     pub(super) fn start_txn_client(&mut self, io: &mut Io) {
         let client = self.add_random_client();
-        for number in 0..self.params.streams_per_client {
-            self.schedule_txn(io, Stream { client, number });
+        for number in 0..self.params.callers_per_client {
+            self.schedule_txn(io, Caller { client, number });
         }
         self.start_availability_check(io, client);
     }
 
-    fn schedule_txn(&mut self, io: &mut Io, stream: Stream) {
-        self.txns.workload.streams.insert(stream, None);
+    fn schedule_txn(&mut self, io: &mut Io, caller: Caller) {
+        self.txns.workload.callers.insert(caller, None);
         self.schedule_within(io, self.params.workload.max_think_time, move |store, io| {
-            if store.clients[stream.client].is_dead {
+            if store.clients[caller.client].is_dead {
                 return;
             }
             if io.now < store.fault_phase_end {
-                store.begin_random_txn(io, stream);
+                store.begin_random_txn(io, caller);
             } else {
-                store.begin_last_txn(io, stream);
+                store.begin_last_txn(io, caller);
             }
         });
     }
@@ -204,10 +205,10 @@ impl ShardedStore {
         client
     }
 
-    fn begin_random_txn(&mut self, io: &mut Io, stream: Stream) {
+    fn begin_random_txn(&mut self, io: &mut Io, caller: Caller) {
         let (kind, mut txn) = self.random_txn(io);
         let rng = &mut io.rng;
-        let client = self.random_caller(stream.client, rng);
+        let client = self.random_caller(caller.client, rng);
         if rng.chance(40) {
             // Only the request to this key's group is refused. The other groups may vote yes.
             let long_key = vec![b'a' + rng.below(26) as u8; table::MAX_KEY + 1];
@@ -225,38 +226,40 @@ impl ShardedStore {
             }
         };
 
-        self.txns.workload.streams.insert(stream, Some(kind));
-        self.spawn(stream.client, impatient_call, move |store, io, result| {
+        self.txns.workload.callers.insert(caller, Some(kind));
+        self.spawn(caller.client, impatient_call, move |store, io, result| {
             match result {
                 Some(result) => store.record_result(io.now, kind, result),
                 None => store.probes.hit("future of a transaction dropped"),
             }
-            store.schedule_txn(io, stream);
+            store.schedule_txn(io, caller);
         });
 
         if io.rng.chance(self.params.txn_crash_rate) {
             self.schedule_within(io, Duration::from_millis(3), move |store, io| {
-                store.crash_txn_client(io, stream);
+                store.crash_txn_client(io, caller);
             });
         }
     }
 
-    /// Replaces the client of `stream` by a new client, if the stream's transaction is still running.
-    fn crash_txn_client(&mut self, io: &mut Io, stream: Stream) {
-        if let Some(Some(_)) = self.txns.workload.streams.get(&stream) {
-            self.txns.workload.streams.retain(|other, _| other.client != stream.client);
-            self.kill_client(stream.client, |_| false);
+    /// Replaces the client of `caller` by a new client, if the caller's transaction is still
+    /// running.
+    fn crash_txn_client(&mut self, io: &mut Io, caller: Caller) {
+        if let Some(Some(_)) = self.txns.workload.callers.get(&caller) {
+            self.txns.workload.callers.retain(|other, _| other.client != caller.client);
+            self.kill_client(caller.client, |_| false);
             self.probes.hit("client crashed during a transaction");
             self.start_txn_client(io);
         }
     }
 
-    /// Resolves the transactions with unknown outcomes, and ends the stream with a read of all lists.
-    fn begin_last_txn(&mut self, io: &mut Io, stream: Stream) {
-        let client = self.clients[stream.client].txn2pc.clone().with_timeout(LAST_TIMEOUT);
+    /// Resolves the transactions with unknown outcomes, and lets the caller end with a read of all
+    /// lists.
+    fn begin_last_txn(&mut self, io: &mut Io, caller: Caller) {
+        let client = self.clients[caller.client].txn2pc.clone().with_timeout(LAST_TIMEOUT);
         if let Some(InDoubt { kind, handle }) = self.txns.workload.in_doubt.pop() {
             let resolve = async move { client.resolve(&handle).await };
-            self.spawn(stream.client, resolve, move |store, io, status| {
+            self.spawn(caller.client, resolve, move |store, io, status| {
                 if status == Ok(Some(GlobalTxnStatus::Committed)) {
                     store.probes.hit("in-doubt transaction committed");
                     store.record_outcome(io.now, kind, Some(Vec::new()));
@@ -264,20 +267,20 @@ impl ShardedStore {
                     store.probes.hit("in-doubt transaction aborted");
                     store.record_outcome(io.now, kind, None);
                 }
-                store.begin_last_txn(io, stream);
+                store.begin_last_txn(io, caller);
             });
             return;
         }
 
         let steps = (0..self.list_count()).map(read_step).collect();
         let (kind, txn) = self.invoke_lists(steps, io.now);
-        self.txns.workload.streams.insert(stream, Some(kind));
+        self.txns.workload.callers.insert(caller, Some(kind));
         let read = async move { client.txn(txn).await };
-        self.spawn(stream.client, read, move |store, io, result| {
+        self.spawn(caller.client, read, move |store, io, result| {
             if result.is_ok() {
-                store.txns.workload.streams.remove(&stream);
+                store.txns.workload.callers.remove(&caller);
             } else {
-                store.schedule_txn(io, stream);
+                store.schedule_txn(io, caller);
             }
             store.record_result(io.now, kind, result);
         });
