@@ -315,7 +315,7 @@ impl Poll {
     }
 }
 
-/// Judges a node of a set by its worst replica, and any other node by its `poll`.
+/// Judges a node that stays in a set by its worst replica, and a spare or a leaving node by its `poll`.
 ///
 /// The poll says too little of a node that has replicas: a node in a crash loop answers while it reads
 /// its logs, and one with a hung disk always does.

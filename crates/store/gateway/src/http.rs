@@ -138,6 +138,7 @@ impl Server {
             Ok(None) => account.probe(self.routes.call(request)).await.into_response(),
             Ok(Some(caller)) => {
                 // A request for keys waits for a permit of the store. Any other waits for a turn.
+                // A watch waits for neither.
                 account.begin_turn();
                 account.pace(if command.is_some() { 0 } else { TURN_BYTES }).await;
                 self.route(request, caller, account).await

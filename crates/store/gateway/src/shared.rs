@@ -76,7 +76,7 @@ impl Store {
             // After an error, the next round or the next request tries again.
             if let Ok(client) = self.client().await {
                 let client = client.store().shardkv();
-                // Opening a request makes the client fetch an id, if it has none. Nothing is sent.
+                // Opening a request makes the client fetch an id, if it has none. The request is never sent.
                 if client.latest_map().await.is_ok()
                     && let Ok(unused) = client.open_request().await
                 {

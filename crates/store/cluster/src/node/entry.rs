@@ -255,7 +255,7 @@ async fn get_id(
             ..NodeEntry::default()
         });
 
-        // Each arm either ends the loop, or says what the node is waiting for.
+        // An arm that neither returns nor continues says what the node is waiting for.
         let missing = match (decide(&with_caller(me, last_call), &answers), entry) {
             (Decision::TwoClusters(first, second), _) => {
                 return Err(NodeError::TwoClusters(first, second));

@@ -237,8 +237,9 @@ impl Replicas {
     }
 }
 
-/// Returns whether a replica of shards can no longer find the shardmaster. That is so if `book` has
-/// addresses for the first set that the replica does not know.
+/// Returns whether a replica of shards can no longer find the shardmaster. That is so if the replica
+/// knows none of the addresses that `book` has for the first set. A replica of a later set that has never
+/// heard from the shardmaster needs all of them.
 fn has_lost_shardmaster(replica: &Replica, book: &Registry, group: GroupId) -> bool {
     let Some(members) = &replica.server.handle else { return false };
     let members = members.borrow();

@@ -46,7 +46,8 @@ pub(super) fn next_change(
     change_voters(view, &wanted, leader)
 }
 
-/// Promotes a learner or removes a voter, so that the number of voters stays or becomes odd.
+/// Promotes a learner or removes a voter. Begins a change only if a second change can make the number
+/// of voters odd again.
 fn change_voters(
     view: &Overview,
     wanted: &[NodeId],
@@ -63,8 +64,8 @@ fn change_voters(
     let unwanted = membership.voters.keys().copied().filter(|node| !wanted.contains(node));
     let old = unwanted.min_by_key(is_alive);
 
-    // An even number of voters is halfway through a change. The group waits for another voter if
-    // any node could become one, and otherwise shrinks.
+    // An even number of voters is halfway through a change. A group with too few voters waits for
+    // another, if any node could become one. Otherwise the group removes a voter that leaves.
     let has_room = membership.voters.len() < view.registry.replicas;
     if membership.voters.len().is_multiple_of(2) {
         let has_candidate = wanted.iter().any(|node| !membership.is_voter(*node))

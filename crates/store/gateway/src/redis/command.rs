@@ -308,7 +308,7 @@ fn parse_read(name: &str, args: &[Bytes]) -> Result<Read, Reply> {
         ("getbit", [offset]) => Read::Bit(bit_offset(offset)?),
         ("bitcount", args) => match parse_bitcount(args) {
             Ok(read) => read,
-            // Redis replies 0 for a missing key before it looks at the other arguments.
+            // Redis 7.0 replies 0 for a missing key before it looks at the other arguments.
             Err(error) => Read::Invalid { error, if_missing: Reply::Integer(0) },
         },
         ("ttl" | "pttl" | "expiretime" | "pexpiretime", _) => Read::Deadline(TimeFormat::of(name)),
@@ -458,7 +458,7 @@ fn parse_bitcount(args: &[Bytes]) -> Result<Read, Reply> {
     let unit = match unit_name.as_deref() {
         Some("bit") => PositionUnit::Bit,
         Some("byte") | None => PositionUnit::Byte,
-        // Redis replies 0 to such a range before it looks at the unit, so `BITCOUNT key -1 -2 junk`
+        // Redis 7.0 replies 0 to such a range before it looks at the unit, so `BITCOUNT key -1 -2 junk`
         // is no error. The range is empty in either unit.
         Some(_) if is_reversed_from_end(start, end) => PositionUnit::Byte,
         Some(_) => return Err(syntax_error()),

@@ -24,7 +24,7 @@ const MAX_READ_AHEAD_KEYS: usize = 256;
 /// How a transaction reads keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadMode {
-    /// Without locks. Another transaction may write the keys before the commit.
+    /// Without locks, unless the client of the store locks all reads after repeated conflicts.
     Plain,
     /// With locks, so that other writers wait for their turn.
     Locking,
