@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use lockmgr::{
-    Acquire, Command, DEADLOCK_SEARCH_DELAY, LockMode, LockRequestId, LockSpec, Owner,
-    OwnerOptions, Policy, Reply, SeqNum, Table, Token, WaitPolicy,
+    Acquire, Command, DEADLOCK_SEARCH_DELAY, LockMode, LockRequestId, LockSpec, Locker,
+    LockerOptions, Policy, Reply, SeqNum, Table, Token, WaitPolicy,
 };
 use protocol::Time;
 
@@ -39,8 +39,8 @@ pub(crate) fn main() {
 }
 
 /// Opens a session at time zero, and returns its id.
-fn open_session(table: &mut Table, lease: Duration) -> Owner {
-    let command = Command::Open { options: OwnerOptions::session(lease), nonce: 0 };
+fn open_session(table: &mut Table, lease: Duration) -> Locker {
+    let command = Command::Open { options: LockerOptions::session(lease), nonce: 0 };
     match table.apply(Time::ZERO, command, &mut Vec::new()) {
         Reply::Opened(session) => session,
         reply => panic!("cannot open a session: {reply:?}"),
@@ -48,9 +48,9 @@ fn open_session(table: &mut Table, lease: Duration) -> Owner {
 }
 
 /// Requests the lock `name` exclusively at time zero. `seq` numbers the requests of the session.
-fn acquire(table: &mut Table, session: Owner, seq: SeqNum, name: &str) {
+fn acquire(table: &mut Table, session: Locker, seq: SeqNum, name: &str) {
     let command = Command::Acquire(Acquire {
-        request_id: LockRequestId { owner: session, seq },
+        request_id: LockRequestId { locker: session, seq },
         specs: vec![LockSpec::new(name, LockMode::X)],
         wait_policy: WaitPolicy::Timeout(MAX_WAIT),
     });

@@ -1,4 +1,4 @@
-//! The types of the lock table's interface: names, owners, commands, replies and events.
+//! The types of the lock table's interface: names, lockers, commands, replies and events.
 
 use std::{fmt, time::Duration};
 
@@ -38,27 +38,27 @@ impl fmt::Display for Name {
 
 protocol::debug_as_display!(Name);
 
-/// The id of a session or transaction. Never reused, so a late request cannot affect a new owner.
+/// The id of a session or transaction. Never reused, so a late request cannot affect a new locker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Owner {
+pub struct Locker {
     /// The session id, or the id of the transaction's client.
     pub client: u64,
-    /// A random number from the client. It keeps owners distinct if a service that was restored
+    /// A random number from the client. It keeps lockers distinct if a service that was restored
     /// from a copy issues `client` again. Not displayed.
     pub nonce: u64,
     /// The transaction's number within its client, or 0 for a session.
     pub number: u64,
 }
 
-impl Owner {
-    /// Returns the owner for a session id, with nonce 0.
+impl Locker {
+    /// Returns the locker for a session id, with nonce 0.
     #[must_use]
     pub const fn session(client: u64) -> Self {
         Self { client, nonce: 0, number: 0 }
     }
 }
 
-impl fmt::Display for Owner {
+impl fmt::Display for Locker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.number {
             0 => write!(f, "{}", self.client),
@@ -67,27 +67,27 @@ impl fmt::Display for Owner {
     }
 }
 
-protocol::debug_as_display!(Owner);
+protocol::debug_as_display!(Locker);
 
-/// The start timestamp of an owner. Smaller is older, and owner ids break ties.
+/// The start timestamp of a locker. Smaller is older, and locker ids break ties.
 ///
 /// A retried transaction keeps its timestamp, so it eventually becomes the oldest and cannot
 /// starve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StartTimestamp(pub u64);
 
-/// The id of a request, displayed as `owner#seq`.
+/// The id of a request, displayed as `locker#seq`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockRequestId {
-    /// The requesting owner.
-    pub owner: Owner,
-    /// The sequence number within that owner.
+    /// The requesting locker.
+    pub locker: Locker,
+    /// The sequence number within that locker.
     pub seq: SeqNum,
 }
 
 impl fmt::Display for LockRequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}#{}", self.owner, self.seq.0)
+        write!(f, "{}#{}", self.locker, self.seq.0)
     }
 }
 
@@ -96,7 +96,7 @@ protocol::debug_as_display!(LockRequestId);
 /// The fencing token of a grant. Tokens increase across all names, and in the service also across
 /// restarts, but not across a restore from a copy.
 ///
-/// A resource that rejects tokens below the largest it has seen is safe from owners whose lease has
+/// A resource that rejects tokens below the largest it has seen is safe from lockers whose lease has
 /// expired (Burrows, *The Chubby lock service*, section 2.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Token(pub u64);
@@ -111,7 +111,7 @@ pub enum LockMode {
 }
 
 impl LockMode {
-    /// Returns whether two owners cannot hold the same lock in these modes.
+    /// Returns whether two lockers cannot hold the same lock in these modes.
     #[must_use]
     pub(crate) fn conflicts_with(self, other: Self) -> bool {
         self == Self::X || other == Self::X
@@ -156,8 +156,8 @@ impl LockSpec {
 /// The maximum length of a lease, a wait or a lock delay.
 pub const MAX_DURATION: Duration = Duration::from_secs(3_600);
 
-/// The maximum number of owners in a table.
-pub const MAX_OWNERS: usize = 131_072;
+/// The maximum number of lockers in a table.
+pub const MAX_LOCKERS: usize = 131_072;
 
 /// The maximum number of holders and waiters in a table, summed over all locks.
 pub const MAX_ENTRIES: usize = 1 << 20;
@@ -165,7 +165,7 @@ pub const MAX_ENTRIES: usize = 1 << 20;
 /// The maximum number of edges in the report of a deadlock.
 pub const MAX_REPORTED_EDGES: usize = 64;
 
-/// The locking protocol that an owner follows.
+/// The locking protocol that a locker follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Discipline {
     /// For sessions: acquires and releases in any order. The victim of a detected deadlock keeps
@@ -176,20 +176,20 @@ pub enum Discipline {
     TwoPhase,
 }
 
-/// The options of a new owner.
+/// The options of a new locker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnerOptions {
+pub struct LockerOptions {
     /// The locking protocol.
     pub discipline: Discipline,
-    /// The time without a renewal after which the owner loses its locks. `None` never expires.
+    /// The time without a renewal after which the locker loses its locks. `None` never expires.
     pub lease: Option<Duration>,
     /// The time for which the locks stay blocked after the lease expires (Chubby, section 2.4).
     ///
-    /// Protects resources that cannot check tokens. Should cover the owner's last writes in flight.
+    /// Protects resources that cannot check tokens. Should cover the locker's last writes in flight.
     pub lock_delay: Duration,
 }
 
-impl OwnerOptions {
+impl LockerOptions {
     /// The options of a transaction: two-phase locking without a lease.
     pub const TRANSACTION: Self =
         Self { discipline: Discipline::TwoPhase, lease: None, lock_delay: Duration::ZERO };
@@ -232,13 +232,13 @@ impl WaitPolicy {
     }
 }
 
-/// A request to acquire a set of locks atomically. Cancels the owner's previous request if that is
+/// A request to acquire a set of locks atomically. Cancels the locker's previous request if that is
 /// still waiting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// The id of the request. A retry uses the same id.
     pub request_id: LockRequestId,
-    /// The locks to acquire. A lock that the owner already holds is upgraded if necessary.
+    /// The locks to acquire. A lock that the locker already holds is upgraded if necessary.
     pub specs: Vec<LockSpec>,
     /// The behavior on a conflict.
     pub wait_policy: WaitPolicy,
@@ -282,7 +282,7 @@ pub struct Release {
 /// The reason for cancelling a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CancelReason {
-    /// The owner withdraws it. If it has been granted meanwhile, the grant is undone.
+    /// The locker withdraws it. If it has been granted meanwhile, the grant is undone.
     Requested,
     /// The request's wait timeout has elapsed.
     TimedOut,
@@ -295,21 +295,21 @@ pub enum Command {
     /// Opens a session. The table assigns its id and start timestamp.
     Open {
         /// The session's options.
-        options: OwnerOptions,
+        options: LockerOptions,
         /// A random number, which becomes part of the id.
         nonce: u64,
     },
-    /// Adds an owner whose id and start timestamp the caller chooses. Does nothing if the owner
+    /// Adds a locker whose id and start timestamp the caller chooses. Does nothing if the locker
     /// exists.
     ///
-    /// The table does not remember closed owners, so the caller must never register one again.
+    /// The table does not remember closed lockers, so the caller must never register one again.
     Register {
-        /// The new owner.
-        owner: Owner,
-        /// The start timestamp, which determines the owner's priority.
+        /// The new locker.
+        locker: Locker,
+        /// The start timestamp, which determines the locker's priority.
         start_ts: StartTimestamp,
-        /// The owner's options.
-        options: OwnerOptions,
+        /// The locker's options.
+        options: LockerOptions,
     },
     /// Acquires locks.
     Acquire(Acquire),
@@ -324,16 +324,16 @@ pub enum Command {
     },
     /// Marks a transaction as prepared: it has voted to commit. From then on the deadlock policy
     /// cannot abort it, and its lease cannot expire.
-    Prepare(Owner),
-    /// Removes an owner and releases all its locks.
-    Close(Owner),
-    /// Expires the leases of these owners in one step, so that no freed lock is granted to one of
+    Prepare(Locker),
+    /// Removes a locker and releases all its locks.
+    Close(Locker),
+    /// Expires the leases of these lockers in one step, so that no freed lock is granted to one of
     /// them.
-    Expire(Vec<Owner>),
-    /// Ends the lock delay of an expired owner and releases its locks.
-    EndLockDelay(Owner),
-    /// Breaks every waits-for cycle through this owner by refusing the cycle's youngest member.
-    BreakDeadlocks(Owner),
+    Expire(Vec<Locker>),
+    /// Ends the lock delay of an expired locker and releases its locks.
+    EndLockDelay(Locker),
+    /// Breaks every waits-for cycle through this locker by refusing the cycle's youngest member.
+    BreakDeadlocks(Locker),
 }
 
 impl Command {
@@ -362,7 +362,7 @@ impl Command {
 pub struct Grant {
     /// The name of the lock.
     pub name: Name,
-    /// The mode now held. May be stronger than requested if the owner already held the lock.
+    /// The mode now held. May be stronger than requested if the locker already held the lock.
     pub mode: LockMode,
     /// The fencing token, if the table issues tokens.
     pub token: Option<Token>,
@@ -378,8 +378,8 @@ pub struct WaitEdge {
     pub name: Name,
     /// The mode that the waiter requests.
     pub requested_mode: LockMode,
-    /// The conflicting owner.
-    pub blocker: Owner,
+    /// The conflicting locker.
+    pub blocker: Locker,
     /// The mode that the blocker holds or requests.
     pub blocker_mode: LockMode,
     /// Whether the blocker holds the lock, rather than preceding the waiter in the queue.
@@ -398,7 +398,7 @@ impl fmt::Display for WaitEdge {
     }
 }
 
-/// The reason why a request failed or an owner lost its locks.
+/// The reason why a request failed or a locker lost its locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// A [`WaitPolicy::NoWait`] request conflicts with a holder or a queued request.
@@ -406,54 +406,54 @@ pub enum Refusal {
     Conflict {
         /// The contended lock.
         name: Name,
-        /// The conflicting owner.
-        by: Owner,
+        /// The conflicting locker.
+        by: Locker,
     },
-    /// A [`WaitPolicy::NoWait`] request conflicts with an expired owner whose lock delay is not
+    /// A [`WaitPolicy::NoWait`] request conflicts with an expired locker whose lock delay is not
     /// over.
-    #[error("`{0}` is in its lock-delay period: the previous owner's lease expired")]
+    #[error("`{0}` is in its lock-delay period: the previous locker's lease expired")]
     LockDelay(Name),
-    /// Under wait-die, the request would have to wait for an older owner.
-    #[error("`{name}` is held or requested by the older owner {by}")]
+    /// Under wait-die, the request would have to wait for an older locker.
+    #[error("`{name}` is held or requested by the older locker {by}")]
     Died {
         /// The contended lock.
         name: Name,
-        /// The older owner.
-        by: Owner,
+        /// The older locker.
+        by: Locker,
     },
-    /// Under wound-wait, an older owner requested a conflicting lock. This owner has lost all its
+    /// Under wound-wait, an older locker requested a conflicting lock. This locker has lost all its
     /// locks.
-    #[error("wounded by the older owner {by}, which requested `{name}`")]
+    #[error("wounded by the older locker {by}, which requested `{name}`")]
     Wounded {
         /// The contended lock.
         name: Name,
-        /// The older owner.
-        by: Owner,
+        /// The older locker.
+        by: Locker,
     },
-    /// The owner was the youngest member of this waits-for cycle.
+    /// The locker was the youngest member of this waits-for cycle.
     #[error("deadlock: {}", format_cycle(.0))]
     Deadlock(Vec<WaitEdge>),
     /// The wait timeout elapsed before the request could be granted.
     #[error("timed out waiting for the lock")]
     TimedOut,
-    /// The owner cancelled the request, made a newer one, or was closed.
+    /// The locker cancelled the request, made a newer one, or was closed.
     #[error("the request was cancelled")]
     Cancelled,
-    /// The owner has expired, was closed or never existed. It holds no locks.
+    /// The locker has expired, was closed or never existed. It holds no locks.
     #[error("session {0} has expired or was closed: open a new session")]
-    UnknownOwner(Owner),
-    /// The owner has made a newer request. This copy of an older one is not applied.
-    #[error("request {0} is outdated: its owner has made a newer one")]
+    UnknownLocker(Locker),
+    /// The locker has made a newer request. This copy of an older one is not applied.
+    #[error("request {0} is outdated: its locker has made a newer one")]
     StaleRequest(LockRequestId),
     /// A transaction requested a lock after a release (the shrinking phase of two-phase locking),
     /// which aborts it, or after it was prepared, which does not.
     #[error("two-phase locking: {0} cannot acquire locks after a release or prepare")]
-    Shrinking(Owner),
-    /// The owner cannot be prepared while this request waits.
+    Shrinking(Locker),
+    /// The locker cannot be prepared while this request waits.
     #[error("request {0} is still waiting")]
     StillWaiting(LockRequestId),
-    /// A release failed: the owner does not hold the lock with that token, or is prepared.
-    #[error("cannot release `{0}`: not held by this owner, or held with another token")]
+    /// A release failed: the locker does not hold the lock with that token, or is prepared.
+    #[error("cannot release `{0}`: not held by this locker, or held with another token")]
     NotHeld(Name),
     /// The command failed validation and was not applied.
     #[error("{0}")]
@@ -501,9 +501,9 @@ pub enum InvalidCommand {
 /// The size limit that a table has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TableLimit {
-    /// See [`MAX_OWNERS`].
+    /// See [`MAX_LOCKERS`].
     #[error("sessions")]
-    Owners,
+    Lockers,
     /// See [`MAX_ENTRIES`].
     #[error("locks")]
     Entries,
@@ -513,8 +513,8 @@ pub enum TableLimit {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// A session with this id was opened.
-    Opened(Owner),
-    /// The owner now holds all requested locks.
+    Opened(Locker),
+    /// The locker now holds all requested locks.
     Granted(Vec<Grant>),
     /// The request is queued. A later [`LockEvent`] reports its outcome.
     Waiting,
@@ -524,22 +524,22 @@ pub enum Reply {
     Refused(Refusal),
 }
 
-/// A side effect of a command on a queued request or on an owner.
+/// A side effect of a command on a queued request or on a locker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockEvent {
     /// A queued request was granted all its locks.
     Granted(LockRequestId, Vec<Grant>),
     /// A queued request was refused and has left the queues.
     Refused(LockRequestId, Refusal),
-    /// An owner was aborted or has expired, and holds no locks any more.
-    LocksLost(Owner, Refusal),
+    /// A locker was aborted or has expired, and holds no locks any more.
+    LocksLost(Locker, Refusal),
 }
 
 impl LockEvent {
-    pub(crate) fn owner(&self) -> Owner {
+    pub(crate) fn locker(&self) -> Locker {
         match self {
-            Self::Granted(request_id, _) | Self::Refused(request_id, _) => request_id.owner,
-            Self::LocksLost(owner, _) => *owner,
+            Self::Granted(request_id, _) | Self::Refused(request_id, _) => request_id.locker,
+            Self::LocksLost(locker, _) => *locker,
         }
     }
 }

@@ -1,14 +1,14 @@
 //! A lock table with deadlock handling, and a replicated lock service with leases and fencing
 //! tokens.
 //!
-//! An *owner*, which is a session or a transaction, holds named locks in shared or exclusive mode.
+//! A *locker*, which is a session or a transaction, holds named locks in shared or exclusive mode.
 //! Use a [`Table`] within one process, or a [`Session`] to call the replicated service.
 //!
 //! ```
 //! use std::time::Duration;
 //!
 //! use lockmgr::{
-//!     Acquire, Command, LockMode, LockRequestId, LockSpec, OwnerOptions, Policy, Reply, SeqNum,
+//!     Acquire, Command, LockMode, LockRequestId, LockSpec, LockerOptions, Policy, Reply, SeqNum,
 //!     Table, Token, WaitPolicy,
 //! };
 //! use protocol::Time;
@@ -17,14 +17,14 @@
 //! let mut events = Vec::new();
 //!
 //! // Open a session with a lease of ten seconds.
-//! let open = Command::Open { options: OwnerOptions::session(Duration::from_secs(10)), nonce: 0 };
-//! let Reply::Opened(owner) = table.apply(Time::ZERO, open, &mut events) else {
+//! let open = Command::Open { options: LockerOptions::session(Duration::from_secs(10)), nonce: 0 };
+//! let Reply::Opened(locker) = table.apply(Time::ZERO, open, &mut events) else {
 //!     panic!("an empty table has room for a session");
 //! };
 //!
 //! // Acquire a lock exclusively. The grant comes with the table's first fencing token.
 //! let acquire = Command::Acquire(Acquire {
-//!     request_id: LockRequestId { owner, seq: SeqNum(1) },
+//!     request_id: LockRequestId { locker, seq: SeqNum(1) },
 //!     specs: vec![LockSpec::new("backups", LockMode::X)],
 //!     wait_policy: WaitPolicy::NoWait,
 //! });
@@ -36,7 +36,7 @@
 //!
 //! # Guarantees
 //!
-//! - **Mutual exclusion.** An exclusive holder is the only holder. An owner keeps a lock until it
+//! - **Mutual exclusion.** An exclusive holder is the only holder. A locker keeps a lock until it
 //!   releases it, its lease expires or the deadlock [`Policy`] aborts it.
 //! - **Atomic, at most once.** A request gets all of its locks or none. Duplicates and the late
 //!   requests of an ended session change nothing.
@@ -44,7 +44,8 @@
 //!   conflicting request that precedes it in a queue. Deadlocks are prevented or broken.
 //! - **Durable and fenced.** The service keeps locks and queues across failovers and restarts,
 //!   never shortens a lease, and gives each grant a [`Token`] larger than all earlier ones.
-//! - **Bounded.** The numbers of owners, held locks and waiters are [limited](limits), as is each wait.
+//! - **Bounded.** The numbers of lockers, held locks and waiters are [limited](limits), as is each
+//!   wait.
 //!
 //! # Assumptions
 //!
@@ -56,7 +57,7 @@
 //!
 //! # Limits
 //!
-//! The table must fit in memory. An owner has one outstanding request. There are no range,
+//! The table must fit in memory. A locker has one outstanding request. There are no range,
 //! intention or update locks.
 //!
 //! # Where to start reading
@@ -86,7 +87,7 @@ mod table;
 pub use client::{Connections, Error};
 pub use command::{
     Acquire, CancelReason, Command, Discipline, Grant, InvalidCommand, LockEvent, LockMode,
-    LockRequestId, LockSpec, Name, Owner, OwnerOptions, Refusal, Release, Reply, StartTimestamp,
+    LockRequestId, LockSpec, Locker, LockerOptions, Name, Refusal, Release, Reply, StartTimestamp,
     TableLimit, Token, WaitEdge, WaitPolicy,
 };
 pub use policy::{DEADLOCK_SEARCH_DELAY, Policy, Priority};
@@ -99,7 +100,7 @@ pub use table::{HolderView, LockView, Table, TableState, TableView, Timers, Wait
 pub mod limits {
     pub use crate::{
         command::{
-            MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, MAX_OWNERS,
+            MAX_DURATION, MAX_ENTRIES, MAX_LOCKERS, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN,
             MAX_REPORTED_EDGES,
         },
         table::MAX_LOCKS_SHOWN,

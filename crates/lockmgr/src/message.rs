@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Command, LockRequestId, Name, Owner, Policy, Refusal, Reply, TableView, Token, table::LockView,
+    Command, LockRequestId, Locker, Name, Policy, Refusal, Reply, TableView, Token, table::LockView,
 };
 
 /// An entry of the replicated log.
@@ -29,7 +29,7 @@ pub enum LogEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// Restarts the lease of a session.
-    Renew(Owner),
+    Renew(Locker),
     /// Returns the current outcome of a request.
     Outcome(LockRequestId),
     /// Like `Outcome`, but a long poll: the leader delays the reply while the request is waiting.
@@ -56,9 +56,9 @@ pub enum LockServiceReply {
     View(TableView),
     /// A new epoch has begun, under this policy.
     Policy(Policy),
-    /// The reply to `Timeouts`: the owners whose requests were refused to break deadlocks. Long
+    /// The reply to `Timeouts`: the lockers whose requests were refused to break deadlocks. Long
     /// lists are truncated.
-    Victims(Vec<(Owner, Refusal)>),
+    Victims(Vec<(Locker, Refusal)>),
     /// The reply to `SkipTokens`: the highest token that was issued or skipped.
     LastToken(Token),
 }

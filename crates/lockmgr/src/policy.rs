@@ -4,27 +4,27 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Owner, StartTimestamp};
+use crate::{Locker, StartTimestamp};
 
 /// The time that a request waits before the table searches for a cycle. Most waits end sooner.
 pub const DEADLOCK_SEARCH_DELAY: Duration = Duration::from_millis(20);
 
-/// An owner's priority in a conflict. The smaller value is the older owner, which wins.
+/// A locker's priority in a conflict. The smaller value is the older locker, which wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Priority {
-    /// The owner's start timestamp.
+    /// The locker's start timestamp.
     pub start_ts: StartTimestamp,
-    /// The owner, which breaks ties.
-    pub owner: Owner,
+    /// The locker, which breaks ties.
+    pub locker: Locker,
 }
 
 /// The deadlock policy. The two that prevent deadlocks are from Rosenkrantz, Stearns and Lewis,
 /// *System Level Concurrency Control* (1978).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Policy {
-    /// An older owner aborts a younger one; a younger one waits. Queues are ordered by age.
+    /// An older locker aborts a younger one; a younger one waits. Queues are ordered by age.
     WoundWait,
-    /// An older owner waits; a younger one is refused. Queues are ordered by age.
+    /// An older locker waits; a younger one is refused. Queues are ordered by age.
     WaitDie,
     /// Every request waits, and cycles are found and broken. Queues are ordered by arrival.
     #[default]

@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::{
     Acquire, CancelReason, Command, Connections, Error, Grant, InvalidCommand, LockRequestId,
-    LockSpec, Name, Owner, OwnerOptions, Refusal, Release, Reply, Token, WaitPolicy,
+    LockSpec, Locker, LockerOptions, Name, Refusal, Release, Reply, Token, WaitPolicy,
     client::Client,
     command::MAX_DURATION,
     message::{LockServiceReply, Query},
@@ -121,7 +121,7 @@ impl Drop for RequestGuard<'_> {
 
 /// The state that a session shares with its renewal and cleanup tasks.
 struct Shared {
-    owner: Owner,
+    locker: Locker,
     lease: Duration,
     connections: Connections,
     status: watch::Sender<Status>,
@@ -150,18 +150,18 @@ impl Shared {
                     status.revoked_up_to = status.revoked_up_to.max(highest);
                 }
             }
-            Err(Error::Refused(Refusal::UnknownOwner(_))) => status.is_expired = true,
+            Err(Error::Refused(Refusal::UnknownLocker(_))) => status.is_expired = true,
             _ => {}
         });
     }
 
     fn client(&self) -> Client {
-        Client::new(&self.connections.calls, self.owner.client)
+        Client::new(&self.connections.calls, self.locker.client)
     }
 
     async fn renew(&self, client: &mut Client, timeout: Duration) -> Result<(), Error> {
         let sent_at = Instant::now();
-        let reply = client.query(Query::Renew(self.owner), timeout).await;
+        let reply = client.query(Query::Renew(self.locker), timeout).await;
         self.on_reply(sent_at, &reply);
         reply.map(drop)
     }
@@ -223,7 +223,7 @@ impl Session {
     /// See [`Error`].
     pub async fn open(
         connections: Connections,
-        options: OwnerOptions,
+        options: LockerOptions,
         timeout: Duration,
         seed: u64,
     ) -> Result<Self, Error> {
@@ -233,7 +233,7 @@ impl Session {
         let sent_at = Instant::now();
         let open = Command::Open { options, nonce: net::random_nonce() };
         let reply = calls.submit(open, timeout).await?;
-        let LockServiceReply::Outcome(Reply::Opened(owner)) = reply else {
+        let LockServiceReply::Outcome(Reply::Opened(locker)) = reply else {
             return Err(Error::OutcomeUnknown);
         };
 
@@ -247,11 +247,11 @@ impl Session {
         let requests = Requests {
             calls,
             polls: Client::new(&connections.polls, seed),
-            latest: LockRequestId { owner, seq: SeqNum(0) },
+            latest: LockRequestId { locker, seq: SeqNum(0) },
             cleanup: None,
         };
         let shared = Arc::new(Shared {
-            owner,
+            locker,
             lease,
             connections,
             status: watch::Sender::new(status),
@@ -270,8 +270,8 @@ impl Session {
 
     /// Returns the session's id.
     #[must_use]
-    pub fn owner(&self) -> Owner {
-        self.shared.owner
+    pub fn locker(&self) -> Locker {
+        self.shared.locker
     }
 
     /// Returns the time before which the lease cannot expire. Each renewal moves it forward.
@@ -335,7 +335,7 @@ impl Session {
     pub async fn release(&self, name: Name, token: Option<Token>) -> Result<(), Error> {
         let guard = self.next_request().await?;
 
-        // The session stops relying on the lock before the service can grant it to another owner.
+        // The session stops relying on the lock before the service can grant it to another locker.
         self.shared.status.send_modify(|status| {
             if token.is_none() || status.held.get(&name) == token.as_ref() {
                 status.held.remove(&name);
@@ -394,7 +394,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// See [`Error`]; [`Refusal::UnknownOwner`] if the lease has expired.
+    /// See [`Error`]; [`Refusal::UnknownLocker`] if the lease has expired.
     pub async fn renew(&self) -> Result<(), Error> {
         self.shared.renew(&mut self.shared.client(), self.timeout).await
     }
@@ -407,7 +407,7 @@ impl Session {
     pub async fn close(mut self) -> Result<(), Error> {
         self.tasks.abort_all();
         let mut requests = self.shared.requests.lock().await;
-        requests.calls.submit(Command::Close(self.owner()), self.timeout).await?;
+        requests.calls.submit(Command::Close(self.locker()), self.timeout).await?;
         Ok(())
     }
 

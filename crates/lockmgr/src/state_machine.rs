@@ -15,10 +15,10 @@ use paxosrsm::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CancelReason, Command, LockEvent, Owner, OwnerOptions, Policy, Refusal, Reply, TableState,
+    CancelReason, Command, LockEvent, Locker, LockerOptions, Policy, Refusal, Reply, TableState,
     Token,
     message::{LockServiceReply, LogEntry, Query},
-    table::{ENTRY_BYTES, OWNER_BYTES},
+    table::{ENTRY_BYTES, LOCKER_BYTES},
 };
 pub use leader::LockScheduler;
 
@@ -47,7 +47,7 @@ pub struct Applied {
     pub command: Command,
     /// The command's result.
     pub reply: Reply,
-    /// The side effects on other requests and owners.
+    /// The side effects on other requests and lockers.
     pub events: Vec<LockEvent>,
 }
 
@@ -89,14 +89,14 @@ impl LockStateMachine {
     }
 }
 
-/// Returns the first [`MAX_VICTIMS`] owners whose requests were refused to break a deadlock.
-fn deadlock_victims(applied: &[Applied]) -> Vec<(Owner, Refusal)> {
+/// Returns the first [`MAX_VICTIMS`] lockers whose requests were refused to break a deadlock.
+fn deadlock_victims(applied: &[Applied]) -> Vec<(Locker, Refusal)> {
     applied
         .iter()
         .flat_map(|applied| &applied.events)
         .filter_map(|event| match event {
             LockEvent::Refused(request_id, refusal @ Refusal::Deadlock(_)) => {
-                Some((request_id.owner, refusal.clone()))
+                Some((request_id.locker, refusal.clone()))
             }
             _ => None,
         })
@@ -149,7 +149,7 @@ impl StateMachine for LockStateMachine {
         Response { reply, applied }
     }
 
-    /// Clients cannot expire sessions, or create owners that never expire. Only an administrator can
+    /// Clients cannot expire sessions, or create lockers that never expire. Only an administrator can
     /// skip tokens.
     fn validate_command(caller: Caller, entry: &LogEntry) -> Result<(), InvalidRequest> {
         let command = match entry {
@@ -161,7 +161,7 @@ impl StateMachine for LockStateMachine {
         };
 
         match command {
-            Command::Open { options: OwnerOptions { lease: Some(_), .. }, .. }
+            Command::Open { options: LockerOptions { lease: Some(_), .. }, .. }
             | Command::Acquire(_)
             | Command::Release(_)
             | Command::Cancel { reason: CancelReason::Requested, .. }
@@ -185,7 +185,7 @@ impl StateMachine for LockStateMachine {
 
     fn growth_bytes(&self, command: &LogEntry) -> usize {
         match command {
-            LogEntry::Client(Command::Open { .. }) => OWNER_BYTES,
+            LogEntry::Client(Command::Open { .. }) => LOCKER_BYTES,
             LogEntry::Client(Command::Acquire(acquire)) => acquire.specs.len() * ENTRY_BYTES,
             _ => 0,
         }
@@ -208,7 +208,7 @@ impl StateMachine for LockStateMachine {
 
     fn query(&self, query: Query) -> LockServiceReply {
         match query {
-            Query::Renew(owner) => match self.state.revoked_up_to(owner) {
+            Query::Renew(locker) => match self.state.revoked_up_to(locker) {
                 Ok(revoked_up_to) => LockServiceReply::Renewed { revoked_up_to },
                 Err(refusal) => LockServiceReply::Outcome(Reply::Refused(refusal)),
             },

@@ -15,9 +15,9 @@ mod waits_for;
 
 use protocol::Time;
 
-use crate::{Command, Grant, LockEvent, Owner, Policy, Reply};
+use crate::{Command, Grant, LockEvent, Locker, Policy, Reply};
 pub use state::TableState;
-pub(crate) use state::{ENTRY_BYTES, OWNER_BYTES};
+pub(crate) use state::{ENTRY_BYTES, LOCKER_BYTES};
 pub(crate) use timers::RETRY_INTERVAL;
 pub use timers::Timers;
 pub use view::{HolderView, LockView, MAX_LOCKS_SHOWN, TableView, WaiterView};
@@ -69,9 +69,9 @@ impl Table {
         self.execute(now, &command, events)
     }
 
-    /// Returns the locks of `owner`, ordered by name.
-    pub fn held_by(&self, owner: Owner) -> impl Iterator<Item = Grant> {
-        self.state.held_by(owner)
+    /// Returns the locks of `locker`, ordered by name.
+    pub fn held_by(&self, locker: Locker) -> impl Iterator<Item = Grant> {
+        self.state.held_by(locker)
     }
 
     fn execute(&mut self, now: Time, command: &Command, events: &mut Vec<LockEvent>) -> Reply {

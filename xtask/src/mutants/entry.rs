@@ -72,7 +72,7 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
     let mut mutants = Vec::<Mutant>::new();
     for (path, bytes) in tree {
         let file = path.strip_prefix("tests/mutants/");
-        let Some(owner) = file.and_then(|file| file.strip_suffix(".toml")) else { continue };
+        let Some(crate_name) = file.and_then(|file| file.strip_suffix(".toml")) else { continue };
 
         let entries: BTreeMap<String, Entry> = toml::from_slice(bytes).context(path.clone())?;
         for (name, Entry { why, file, find, replace, also, caught_by, package, suite }) in entries {
@@ -82,11 +82,11 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
             for edit in &mut edits {
                 // Without the switch, the bug would be present in the runs of all other mutants.
                 ensure!(edit.replace.contains(SWITCH), "{path}: {name} must use {SWITCH}");
-                edit.file = format!("{}/{}", crate_folder(owner), edit.file);
+                edit.file = format!("{}/{}", crate_folder(crate_name), edit.file);
             }
 
-            let package = package.unwrap_or_else(|| owner.to_owned());
-            let layer = owner.to_owned();
+            let package = package.unwrap_or_else(|| crate_name.to_owned());
+            let layer = crate_name.to_owned();
             mutants.push(Mutant { name, why, layer, caught_by, package, suite, edits });
         }
     }

@@ -24,7 +24,7 @@ use protocol::Time;
 
 use super::{Applied, LockStateMachine, Response};
 use crate::{
-    LockRequestId, Owner, Reply,
+    LockRequestId, Locker, Reply,
     message::{LockServiceReply, LogEntry, Query},
     table::{RETRY_INTERVAL, Timers},
 };
@@ -66,9 +66,9 @@ pub struct LockScheduler {
     now: Time,
     role: Role,
     /// At most one long poll for each session.
-    polls: BTreeMap<Owner, LongPoll>,
+    polls: BTreeMap<Locker, LongPoll>,
     /// The sessions in `polls`, ordered by the deadlines of their long polls.
-    poll_deadlines: BTreeSet<(Time, Owner)>,
+    poll_deadlines: BTreeSet<(Time, Locker)>,
 }
 
 impl Scheduler<LockStateMachine> for LockScheduler {
@@ -90,8 +90,8 @@ impl Scheduler<LockStateMachine> for LockScheduler {
             }
             Event::Applied(_, ref response) => self.on_applied(machine, response, out),
             // Also renew on arrival, so that a slow disk or peer does not cause the lease to expire.
-            Event::Query(_, Query::Renew(owner)) => {
-                self.renew(machine, owner);
+            Event::Query(_, Query::Renew(locker)) => {
+                self.renew(machine, locker);
             }
             Event::Evaluated(request, reply) => {
                 self.on_evaluated(machine, request, &reply, out);
@@ -153,10 +153,10 @@ impl LockScheduler {
             out.push(Action::Notify(LogEntry::NewEpoch(machine.state.policy()).to_bytes()));
         }
 
-        while let Some(&(due, owner)) = self.poll_deadlines.first()
+        while let Some(&(due, locker)) = self.poll_deadlines.first()
             && due <= now
         {
-            self.end_poll(owner, out);
+            self.end_poll(locker, out);
         }
     }
 
@@ -182,9 +182,9 @@ impl LockScheduler {
             _ => {}
         }
 
-        // An event may have ended the wait of its owner.
+        // An event may have ended the wait of its locker.
         for event in response.applied.iter().flat_map(|applied| &applied.events) {
-            self.end_poll(event.owner(), out);
+            self.end_poll(event.locker(), out);
         }
     }
 
@@ -199,8 +199,8 @@ impl LockScheduler {
         match (Query::decode(&request.bytes), reply) {
             // Rules 2 and 3: an expiry may be on its way into the log. The client retries until it
             // is known whether the session has survived.
-            (Some(Query::Renew(owner)), LockServiceReply::Renewed { .. })
-                if !self.renew(machine, owner) =>
+            (Some(Query::Renew(locker)), LockServiceReply::Renewed { .. })
+                if !self.renew(machine, locker) =>
             {
                 out.push(Action::Reject(request));
             }
@@ -227,13 +227,13 @@ impl LockScheduler {
         self.role = Role::Starting(self.now.plus(MIN_TICK_DELAY));
     }
 
-    /// Restarts the owner's lease. Returns whether the renewal may be acknowledged.
-    fn renew(&mut self, machine: &LockStateMachine, owner: Owner) -> bool {
+    /// Restarts the locker's lease. Returns whether the renewal may be acknowledged.
+    fn renew(&mut self, machine: &LockStateMachine, locker: Locker) -> bool {
         let now = self.now;
-        self.timers(machine.applied).is_some_and(|timers| timers.renew(&machine.state, now, owner))
+        self.timers(machine.applied).is_some_and(|timers| timers.renew(&machine.state, now, locker))
     }
 
-    /// Holds back `request`, which asks for the outcome of `request_id`. It replaces the owner's
+    /// Holds back `request`, which asks for the outcome of `request_id`. It replaces the locker's
     /// earlier long poll.
     fn start_poll(
         &mut self,
@@ -241,20 +241,20 @@ impl LockScheduler {
         mut request: Pending,
         out: &mut Vec<Action>,
     ) {
-        let owner = request_id.owner;
-        self.end_poll(owner, out);
+        let locker = request_id.locker;
+        self.end_poll(locker, out);
 
         // The second evaluation must not wait again.
         request.bytes = Query::Outcome(request_id).to_bytes();
         let deadline = self.now.plus(LONG_POLL_TIMEOUT);
-        self.poll_deadlines.insert((deadline, owner));
-        self.polls.insert(owner, LongPoll { deadline, request });
+        self.poll_deadlines.insert((deadline, locker));
+        self.polls.insert(locker, LongPoll { deadline, request });
     }
 
-    /// Answers the owner's long poll, if it has one, with the current outcome of its request.
-    fn end_poll(&mut self, owner: Owner, out: &mut Vec<Action>) {
-        if let Some(poll) = self.polls.remove(&owner) {
-            self.poll_deadlines.remove(&(poll.deadline, owner));
+    /// Answers the locker's long poll, if it has one, with the current outcome of its request.
+    fn end_poll(&mut self, locker: Locker, out: &mut Vec<Action>) {
+        if let Some(poll) = self.polls.remove(&locker) {
+            self.poll_deadlines.remove(&(poll.deadline, locker));
             out.push(Action::Evaluate(poll.request));
         }
     }

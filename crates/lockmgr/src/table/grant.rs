@@ -1,6 +1,6 @@
 //! Grants a request when it has no blocker on any of its locks. Until then it holds none of them.
 //!
-//! A request has one [`Claim`] for each of its locks. A claim is *uncovered* unless the owner
+//! A request has one [`Claim`] for each of its locks. A claim is *uncovered* unless the locker
 //! already holds that lock in a sufficient mode. Its *blockers* are the conflicting holders and the
 //! conflicting requests ahead of it in the queue. The holders give mutual exclusion, and the queue
 //! prevents starvation. Wound-wait and wait-die, at the end of the file, only restrict who may wait.
@@ -12,16 +12,16 @@ use super::{
     state::{Claim, Hold, Phase, TableState, uncovered},
 };
 use crate::{
-    Acquire, Grant, LockEvent, LockMode, LockRequestId, LockSpec, Name, Owner, Policy, Refusal,
+    Acquire, Grant, LockEvent, LockMode, LockRequestId, LockSpec, Locker, Name, Policy, Refusal,
     Reply, TableLimit, Token, WaitPolicy, command::MAX_ENTRIES,
 };
 
-/// A lock for which a new request competes with another owner.
+/// A lock for which a new request competes with another locker.
 #[derive(Clone)]
 struct Conflict {
     name: Name,
-    /// The other owner.
-    rival: Owner,
+    /// The other locker.
+    rival: Locker,
 }
 
 impl TableState {
@@ -31,11 +31,11 @@ impl TableState {
         acquire: &Acquire,
         events: &mut Vec<LockEvent>,
     ) -> Result<Reply, Refusal> {
-        let owner = acquire.request_id.owner;
-        let claims = self.admit(owner, &acquire.specs, events)?;
+        let locker = acquire.request_id.locker;
+        let claims = self.admit(locker, &acquire.specs, events)?;
 
-        // An older owner or an upgrade enters a queue ahead of others, which must then wait for it.
-        let overtaken = self.forbidden_waiters(owner, &claims);
+        // An older locker or an upgrade enters a queue ahead of others, which must then wait for it.
+        let overtaken = self.forbidden_waiters(locker, &claims);
         let conflict = match self.blockers(&claims).next() {
             Some((name, rival)) => Some(Conflict { name: name.clone(), rival }),
             None => overtaken.first().cloned(),
@@ -48,7 +48,7 @@ impl TableState {
                 }
                 WaitPolicy::NoWait => return Err(Refusal::Conflict { name, by: rival }),
                 WaitPolicy::Timeout(_) => {
-                    self.prevent_deadlock(owner, &claims, overtaken, events)?;
+                    self.prevent_deadlock(locker, &claims, overtaken, events)?;
                 }
             }
 
@@ -59,26 +59,26 @@ impl TableState {
             }
         }
 
-        Ok(Reply::Granted(self.grant(owner, claims)))
+        Ok(Reply::Granted(self.grant(locker, claims)))
     }
 
-    /// Returns the claims of a request, unless its owner may acquire no more or the table is full.
+    /// Returns the claims of a request, unless its locker may acquire no more or the table is full.
     fn admit(
         &mut self,
-        owner: Owner,
+        locker: Locker,
         specs: &[LockSpec],
         events: &mut Vec<LockEvent>,
     ) -> Result<Vec<Claim>, Refusal> {
-        match self.owners[&owner].phase {
+        match self.lockers[&locker].phase {
             Phase::Active => {}
             Phase::Shrinking => {
-                self.abort(owner, &Refusal::Shrinking(owner), events);
-                return Err(Refusal::Shrinking(owner));
+                self.abort(locker, &Refusal::Shrinking(locker), events);
+                return Err(Refusal::Shrinking(locker));
             }
-            _ => return Err(Refusal::Shrinking(owner)),
+            _ => return Err(Refusal::Shrinking(locker)),
         }
 
-        let claims = self.new_claims(owner, specs);
+        let claims = self.new_claims(locker, specs);
         if self.locks.entries + uncovered(&claims).count() > MAX_ENTRIES {
             return Err(Refusal::TableFull(TableLimit::Entries));
         }
@@ -86,21 +86,21 @@ impl TableState {
     }
 
     /// Counts the arrival of a request, and returns a claim for each of its locks.
-    fn new_claims(&mut self, owner: Owner, specs: &[LockSpec]) -> Vec<Claim> {
+    fn new_claims(&mut self, locker: Locker, specs: &[LockSpec]) -> Vec<Claim> {
         self.arrivals = self.arrivals.saturating_add(1);
-        let state = &self.owners[&owner];
+        let state = &self.lockers[&locker];
         let rank = if self.policy == Policy::Detect { self.arrivals } else { state.start_ts.0 };
 
         let mut claims = Vec::with_capacity(specs.len());
         for spec in specs {
             let prior_hold = state.held.get(&spec.name).copied();
-            let position = QueuePosition { is_new_holder: prior_hold.is_none(), rank, owner };
+            let position = QueuePosition { is_new_holder: prior_hold.is_none(), rank, locker };
             claims.push(Claim { name: spec.name.clone(), mode: spec.mode, position, prior_hold });
         }
         claims
     }
 
-    /// Returns the claims that other owners may conflict with, each with its lock.
+    /// Returns the claims that other lockers may conflict with, each with its lock.
     pub(super) fn contended<'a>(
         &'a self,
         claims: &'a [Claim],
@@ -108,10 +108,10 @@ impl TableState {
         uncovered(claims).filter_map(|claim| Some((claim, self.locks.by_name.get(&claim.name)?)))
     }
 
-    /// Returns each owner that these claims must wait for, with the name of the contended lock.
-    fn blockers<'a>(&'a self, claims: &'a [Claim]) -> impl Iterator<Item = (&'a Name, Owner)> {
+    /// Returns each locker that these claims must wait for, with the name of the contended lock.
+    fn blockers<'a>(&'a self, claims: &'a [Claim]) -> impl Iterator<Item = (&'a Name, Locker)> {
         self.contended(claims).flat_map(|(claim, lock)| {
-            lock.blockers(claim.position, claim.mode).map(|blocker| (&claim.name, blocker.owner))
+            lock.blockers(claim.position, claim.mode).map(|blocker| (&claim.name, blocker.locker))
         })
     }
 
@@ -120,7 +120,7 @@ impl TableState {
             self.locks.update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
         }
 
-        let state = self.owner_mut(acquire.request_id.owner);
+        let state = self.locker_mut(acquire.request_id.locker);
         state.claims = claims;
         state.timeout = acquire.wait_policy.timeout();
     }
@@ -131,26 +131,26 @@ impl TableState {
         self.last_token
     }
 
-    /// Makes `owner` a [holder](Self::set_hold) of all its claims. Returns their grants, in order.
+    /// Makes `locker` a [holder](Self::set_hold) of all its claims. Returns their grants, in order.
     ///
     /// A [covering hold](Claim::covering_hold) keeps its mode and token, and each other claim gets
-    /// the [next token](Self::next_token). The owner keeps `claims`, so that a cancellation can undo
+    /// the [next token](Self::next_token). The locker keeps `claims`, so that a cancellation can undo
     /// the grant.
-    fn grant(&mut self, owner: Owner, claims: Vec<Claim>) -> Vec<Grant> {
+    fn grant(&mut self, locker: Locker, claims: Vec<Claim>) -> Vec<Grant> {
         let mut grants = Vec::with_capacity(claims.len());
         for claim in &claims {
             let hold = match claim.covering_hold() {
                 Some(hold) => hold,
                 None => {
                     let hold = Hold { mode: claim.mode, token: self.next_token() };
-                    self.set_hold(owner, &claim.name, Some(hold));
+                    self.set_hold(locker, &claim.name, Some(hold));
                     hold
                 }
             };
             grants.push(Grant { name: claim.name.clone(), mode: hold.mode, token: hold.token });
         }
 
-        self.owner_mut(owner).claims = claims;
+        self.locker_mut(locker).claims = claims;
         grants
     }
 
@@ -158,7 +158,7 @@ impl TableState {
     ///
     /// Only the queues of the `freed` names can have such requests, and that set ends up empty. A
     /// granted request [leaves](super::lock::LockIndex::update) all its queues. Its grants become
-    /// its owner's stored `reply`, and a [`LockEvent::Granted`].
+    /// its locker's stored `reply`, and a [`LockEvent::Granted`].
     ///
     /// One pass suffices, because a grant unblocks nothing: the new holder conflicts with the same
     /// requests as it did in the queue. It may take any order, and can end at a blocked `X` request.
@@ -169,27 +169,28 @@ impl TableState {
             while let Some(position) = self.next_unblocked(&name, after, &mut examined) {
                 after = Bound::Excluded(position);
 
-                let owner = position.owner;
-                let claims = mem::take(&mut self.owner_mut(owner).claims);
+                let locker = position.locker;
+                let claims = mem::take(&mut self.locker_mut(locker).claims);
                 for claim in &claims {
                     self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
                 }
 
-                let grants = self.grant(owner, claims);
-                let state = self.owner_mut(owner);
+                let grants = self.grant(locker, claims);
+                let state = self.locker_mut(locker);
                 state.reply = Reply::Granted(grants.clone());
-                events.push(LockEvent::Granted(LockRequestId { owner, seq: state.seq }, grants));
+                events.push(LockEvent::Granted(LockRequestId { locker, seq: state.seq }, grants));
             }
         }
     }
 
     /// Returns the next request in the queue of `name` that has no blocker on any of its locks.
-    /// Each owner is `examined` once, and not for each of its locks, which would take quadratic time.
+    /// Each locker is `examined` once, and not for each of its locks, which would take quadratic
+    /// time.
     fn next_unblocked(
         &self,
         name: &Name,
         after: Bound<QueuePosition>,
-        examined: &mut BTreeSet<Owner>,
+        examined: &mut BTreeSet<Locker>,
     ) -> Option<QueuePosition> {
         let lock = self.locks.by_name.get(name)?;
         // An exclusive holder is the only holder, and blocks the whole queue.
@@ -198,8 +199,8 @@ impl TableState {
         }
 
         for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
-            let claims = &self.owners[&position.owner].claims;
-            if examined.insert(position.owner) && self.blockers(claims).next().is_none() {
+            let claims = &self.lockers[&position.locker].claims;
+            if examined.insert(position.locker) && self.blockers(claims).next().is_none() {
                 return Some(*position);
             }
             // An exclusive request blocks every request behind it.
@@ -213,7 +214,7 @@ impl TableState {
 
 // Deadlock prevention: wound-wait and wait-die.
 impl TableState {
-    fn allows_wait(&self, waiter: Owner, blocker: Owner) -> bool {
+    fn allows_wait(&self, waiter: Locker, blocker: Locker) -> bool {
         self.policy.allows_wait(self.priority(waiter), self.priority(blocker))
     }
 
@@ -227,21 +228,21 @@ impl TableState {
     /// Returns the blockers of these claims that the policy forbids waiting for.
     fn forbidden_blockers<'a>(
         &'a self,
-        owner: Owner,
+        locker: Locker,
         claims: &'a [Claim],
     ) -> impl Iterator<Item = Conflict> {
         self.contended(claims).flat_map(move |(claim, lock)| {
             // Rank 0 skips the older requests, and leaves the holders and upgrades to check.
             let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.position.rank };
             lock.blockers(QueuePosition { rank, ..claim.position }, claim.mode)
-                .filter(move |blocker| !self.allows_wait(owner, blocker.owner))
-                .map(|blocker| Conflict { name: claim.name.clone(), rival: blocker.owner })
+                .filter(move |blocker| !self.allows_wait(locker, blocker.locker))
+                .map(|blocker| Conflict { name: claim.name.clone(), rival: blocker.locker })
         })
     }
 
     /// Returns the queued requests that these claims would overtake, and that the policy forbids to
-    /// wait for `owner`.
-    fn forbidden_waiters(&self, owner: Owner, claims: &[Claim]) -> Vec<Conflict> {
+    /// wait for `locker`.
+    fn forbidden_waiters(&self, locker: Locker, claims: &[Claim]) -> Vec<Conflict> {
         if self.policy == Policy::Detect {
             return Vec::new();
         }
@@ -253,73 +254,74 @@ impl TableState {
             }
             let behind = (Bound::Excluded(claim.position), Bound::Unbounded);
             for waiter in lock.conflicts(behind, claim.mode) {
-                if !self.allows_wait(waiter.owner, owner) {
-                    overtaken.push(Conflict { name: claim.name.clone(), rival: waiter.owner });
+                if !self.allows_wait(waiter.locker, locker) {
+                    overtaken.push(Conflict { name: claim.name.clone(), rival: waiter.locker });
                 }
             }
         }
         overtaken
     }
 
-    /// Refuses or aborts owners until no wait violates the policy. If the new request itself is
-    /// refused, no other owner is affected.
+    /// Refuses or aborts lockers until no wait violates the policy. If the new request itself is
+    /// refused, no other locker is affected.
     fn prevent_deadlock(
         &mut self,
-        owner: Owner,
+        locker: Locker,
         claims: &[Claim],
         overtaken: Vec<Conflict>,
         events: &mut Vec<LockEvent>,
     ) -> Result<(), Refusal> {
         match self.policy {
             Policy::Detect => Ok(()),
-            Policy::WaitDie => self.wait_or_die(owner, claims, overtaken, events),
-            Policy::WoundWait => self.wound_or_wait(owner, claims, overtaken, events),
+            Policy::WaitDie => self.wait_or_die(locker, claims, overtaken, events),
+            Policy::WoundWait => self.wound_or_wait(locker, claims, overtaken, events),
         }
     }
 
-    /// Applies wait-die: a request that would have to wait for an older owner is refused.
+    /// Applies wait-die: a request that would have to wait for an older locker is refused.
     fn wait_or_die(
         &mut self,
-        owner: Owner,
+        locker: Locker,
         claims: &[Claim],
         overtaken: Vec<Conflict>,
         events: &mut Vec<LockEvent>,
     ) -> Result<(), Refusal> {
-        if let Some(Conflict { name, rival: older }) = self.forbidden_blockers(owner, claims).next()
+        if let Some(Conflict { name, rival: older }) =
+            self.forbidden_blockers(locker, claims).next()
         {
             return Err(Refusal::Died { name, by: older });
         }
 
-        // The overtaken requests would now have to wait for `owner`, which is older.
+        // The overtaken requests would now have to wait for `locker`, which is older.
         for Conflict { name, rival: younger } in overtaken {
-            self.refuse(younger, &Refusal::Died { name, by: owner }, events);
+            self.refuse(younger, &Refusal::Died { name, by: locker }, events);
         }
         Ok(())
     }
 
-    /// Applies wound-wait: an owner for which an older owner would have to wait is aborted.
+    /// Applies wound-wait: a locker for which an older locker would have to wait is aborted.
     fn wound_or_wait(
         &mut self,
-        owner: Owner,
+        locker: Locker,
         claims: &[Claim],
         overtaken: Vec<Conflict>,
         events: &mut Vec<LockEvent>,
     ) -> Result<(), Refusal> {
-        // An older waiter wounds the owner that would overtake it.
+        // An older waiter wounds the locker that would overtake it.
         if let Some(Conflict { name, rival: older }) = overtaken.into_iter().next() {
             let refusal = Refusal::Wounded { name, by: older };
-            self.abort(owner, &refusal, events);
+            self.abort(locker, &refusal, events);
             return Err(refusal);
         }
 
-        let forbidden: Vec<_> = self.forbidden_blockers(owner, claims).collect();
+        let forbidden: Vec<_> = self.forbidden_blockers(locker, claims).collect();
         for Conflict { name, rival: younger } in forbidden {
-            // An owner that blocks several locks is listed for each, but is wounded only once. A
-            // prepared owner keeps its locks, and so does an expired owner during its lock delay.
-            let state = &self.owners[&younger];
+            // A locker that blocks several locks is listed for each, but is wounded only once. A
+            // prepared locker keeps its locks, and so does an expired locker during its lock delay.
+            let state = &self.lockers[&younger];
             let is_still_blocking = state.is_waiting() || !state.held.is_empty();
             if is_still_blocking && matches!(state.phase, Phase::Active | Phase::Shrinking) {
-                self.abort(younger, &Refusal::Wounded { name, by: owner }, events);
+                self.abort(younger, &Refusal::Wounded { name, by: locker }, events);
             }
         }
         Ok(())

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{LockMode, Name, Owner};
+use crate::{LockMode, Locker, Name};
 
 /// A position in a queue. The smallest is served first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -12,14 +12,14 @@ pub(super) struct QueuePosition {
     /// False for an upgrade from `S` to `X`, which therefore sorts first. At the back of the queue,
     /// it would deadlock with the requests that wait for its `S` lock.
     pub(super) is_new_holder: bool,
-    /// The request's arrival number under `Policy::Detect`, otherwise the owner's start timestamp.
+    /// The request's arrival number under `Policy::Detect`, otherwise the locker's start timestamp.
     pub(super) rank: u64,
-    pub(super) owner: Owner,
+    pub(super) locker: Locker,
 }
 
-/// An owner that a request has to wait for.
+/// A locker that a request has to wait for.
 pub(super) struct Blocker {
-    pub(super) owner: Owner,
+    pub(super) locker: Locker,
     pub(super) mode: LockMode,
     pub(super) is_holder: bool,
 }
@@ -27,13 +27,13 @@ pub(super) struct Blocker {
 /// The holders and waiters of one name.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Lock {
-    pub(super) holders: BTreeMap<Owner, LockMode>,
+    pub(super) holders: BTreeMap<Locker, LockMode>,
     pub(super) queue: BTreeMap<QueuePosition, LockMode>,
 }
 
 impl Lock {
     /// Returns what a request at `position` must wait for: the conflicting holders other than its
-    /// own owner, and the conflicting requests before it. It need not be in the queue.
+    /// own locker, and the conflicting requests before it. It need not be in the queue.
     ///
     /// An exclusive holder is the only holder, so a reader need not look past the first.
     pub(super) fn blockers(
@@ -45,8 +45,8 @@ impl Lock {
             .holders
             .iter()
             .take_while(move |(_, held)| mode.conflicts_with(**held))
-            .filter(move |(owner, _)| **owner != position.owner)
-            .map(|(&owner, &mode)| Blocker { owner, mode, is_holder: true });
+            .filter(move |(locker, _)| **locker != position.locker)
+            .map(|(&locker, &mode)| Blocker { locker, mode, is_holder: true });
         let requests_ahead = self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode);
         other_holders.chain(requests_ahead)
     }
@@ -60,7 +60,7 @@ impl Lock {
         self.queue
             .range(range)
             .filter(move |(_, queued)| mode.conflicts_with(**queued))
-            .map(|(position, &mode)| Blocker { owner: position.owner, mode, is_holder: false })
+            .map(|(position, &mode)| Blocker { locker: position.locker, mode, is_holder: false })
     }
 
     fn entries(&self) -> usize {

@@ -1,4 +1,4 @@
-//! The replicated part of a lock table: each owner (session or transaction) with its locks and its
+//! The replicated part of a lock table: each locker (session or transaction) with its locks and its
 //! latest request.
 
 use std::{
@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 
 use super::lock::{LockIndex, QueuePosition};
 use crate::{
-    CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, Name, Owner,
-    OwnerOptions, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
-    command::{MAX_ENTRIES, MAX_OWNERS},
+    CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, Locker, LockerOptions,
+    Name, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
+    command::{MAX_ENTRIES, MAX_LOCKERS},
 };
 
-/// The memory of an owner, and of each lock that it holds or waits for, in bytes and without names.
-pub(crate) const OWNER_BYTES: usize = 640;
+/// The memory of a locker, and of each lock that it holds or waits for, in bytes and without names.
+pub(crate) const LOCKER_BYTES: usize = 640;
 pub(crate) const ENTRY_BYTES: usize = 640;
 /// How often the name of such a lock is counted. The latest request and its reply may each have a copy.
 const NAME_COPIES: usize = 2;
@@ -34,11 +34,11 @@ pub(super) enum Phase {
     /// A transaction that has lost its locks. Kept until it is closed, so that later requests are
     /// refused with this reason.
     Aborted(Refusal),
-    /// The lease is over. The owner's locks stay in the table for the lock delay, to block others.
+    /// The lease is over. The locker's locks stay in the table for the lock delay, to block others.
     Expired,
 }
 
-/// An owner's possession of one lock.
+/// A locker's possession of one lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hold {
     pub(super) mode: LockMode,
@@ -51,7 +51,7 @@ pub(super) struct Claim {
     pub(super) name: Name,
     pub(super) mode: LockMode,
     pub(super) position: QueuePosition,
-    /// The owner's hold on this lock before the request.
+    /// The locker's hold on this lock before the request.
     pub(super) prior_hold: Option<Hold>,
 }
 
@@ -68,12 +68,12 @@ pub(super) fn uncovered(claims: &[Claim]) -> impl Iterator<Item = &Claim> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OwnerState {
+pub(super) struct LockerState {
     pub(super) start_ts: StartTimestamp,
-    pub(super) options: OwnerOptions,
+    pub(super) options: LockerOptions,
     pub(super) phase: Phase,
     pub(super) held: BTreeMap<Name, Hold>,
-    /// The owner's grants up to this token were revoked when it was aborted.
+    /// The locker's grants up to this token were revoked when it was aborted.
     pub(super) revoked_up_to: Token,
     /// The sequence number of the latest request, which the remaining fields describe.
     pub(super) seq: SeqNum,
@@ -82,7 +82,7 @@ pub(super) struct OwnerState {
     pub(super) timeout: Duration,
 }
 
-impl OwnerState {
+impl LockerState {
     pub(super) fn is_waiting(&self) -> bool {
         matches!(self.reply, Reply::Waiting)
     }
@@ -99,9 +99,9 @@ pub struct TableState {
     last_session: u64,
     /// The number of acquire requests so far, which orders the queues under `Policy::Detect`.
     pub(super) arrivals: u64,
-    /// A snapshot shares each owner's state until that state changes.
-    pub(super) owners: BTreeMap<Owner, Arc<OwnerState>>,
-    /// Derived from `owners`.
+    /// A snapshot shares each locker's state until that state changes.
+    pub(super) lockers: BTreeMap<Locker, Arc<LockerState>>,
+    /// Derived from `lockers`.
     #[serde(skip)]
     pub(super) locks: LockIndex,
     /// The names whose queues the current command may have unblocked.
@@ -118,18 +118,20 @@ impl TableState {
         Self { policy, last_token: Some(Token(0)), ..Self::default() }
     }
 
-    /// Returns an estimate of the memory of the owners and their locks, in bytes. It takes constant time.
+    /// Returns an estimate of the memory of the lockers and their locks, in bytes. It takes
+    /// constant time.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.owners.len() * OWNER_BYTES
+        self.lockers.len() * LOCKER_BYTES
             + self.locks.entries * ENTRY_BYTES
             + self.locks.name_bytes * NAME_COPIES
     }
 
-    /// Returns the memory of the refusals that the owners keep for retries, which may name many locks.
+    /// Returns the memory of the refusals that the lockers keep for retries, which may name many
+    /// locks.
     pub(crate) fn refusal_bytes(&self) -> usize {
         let mut bytes = 0;
-        for state in self.owners.values() {
+        for state in self.lockers.values() {
             if let Reply::Refused(refusal) = &state.reply {
                 bytes += refusal.heap_bytes();
             }
@@ -142,7 +144,7 @@ impl TableState {
 
     /// Changes the policy, unless the queues are already ordered by the old one.
     pub(crate) fn set_policy(&mut self, policy: Policy) {
-        if !self.owners.values().any(|state| state.is_waiting()) {
+        if !self.lockers.values().any(|state| state.is_waiting()) {
             self.policy = policy;
         }
     }
@@ -153,13 +155,13 @@ impl TableState {
         self.last_token.unwrap_or(token)
     }
 
-    /// Expires every owner, and skips `count` tokens.
+    /// Expires every locker, and skips `count` tokens.
     pub(crate) fn revoke_all(&mut self, count: u64) {
         self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(count)));
 
-        let owners: Vec<Owner> = self.owners.keys().copied().collect();
-        for owner in owners {
-            self.expire(owner, &mut Vec::new());
+        let lockers: Vec<Locker> = self.lockers.keys().copied().collect();
+        for locker in lockers {
+            self.expire(locker, &mut Vec::new());
         }
         // No request waits any more.
         self.freed.clear();
@@ -168,7 +170,7 @@ impl TableState {
     /// Returns a copy for a snapshot, without the fields that are not serialized.
     pub(crate) fn without_index(&self) -> Self {
         Self {
-            owners: self.owners.clone(),
+            lockers: self.lockers.clone(),
             locks: LockIndex::default(),
             freed: BTreeSet::new(),
             ..*self
@@ -177,9 +179,9 @@ impl TableState {
 
     /// Rebuilds the index of a deserialized state. Returns `None` if the state is inconsistent.
     pub(crate) fn with_index(mut self) -> Option<Self> {
-        for (&owner, state) in &self.owners {
+        for (&locker, state) in &self.lockers {
             for (name, hold) in &state.held {
-                self.locks.update(name, |lock| lock.holders.insert(owner, hold.mode));
+                self.locks.update(name, |lock| lock.holders.insert(locker, hold.mode));
             }
 
             // The claims of a granted request are kept too, but are in no queue.
@@ -187,7 +189,7 @@ impl TableState {
                 continue;
             }
             for claim in uncovered(&state.claims) {
-                if claim.position.owner != owner {
+                if claim.position.locker != locker {
                     return None;
                 }
                 self.locks
@@ -213,8 +215,8 @@ impl TableState {
 
         match command {
             Command::Open { options, nonce } => return self.open(*options, *nonce),
-            Command::Register { owner, start_ts, options } => {
-                self.register(*owner, *start_ts, *options)?;
+            Command::Register { locker, start_ts, options } => {
+                self.register(*locker, *start_ts, *options)?;
             }
             Command::Acquire(acquire) => {
                 return self.execute_once(acquire.request_id, events, |this, events| {
@@ -226,75 +228,79 @@ impl TableState {
                     .execute_once(release.request_id, events, |this, _| this.release(release));
             }
             Command::Cancel { request_id, reason } => self.cancel(*request_id, reason, events),
-            Command::Prepare(owner) => self.prepare(*owner)?,
-            Command::Close(owner) if self.live_owner(*owner).is_ok() => self.remove(*owner, events),
-            Command::EndLockDelay(owner) if self.is_expired(*owner) => self.remove(*owner, events),
+            Command::Prepare(locker) => self.prepare(*locker)?,
+            Command::Close(locker) if self.live_locker(*locker).is_ok() => {
+                self.remove(*locker, events);
+            }
+            Command::EndLockDelay(locker) if self.is_expired(*locker) => {
+                self.remove(*locker, events);
+            }
             Command::Close(_) | Command::EndLockDelay(_) => {}
-            Command::Expire(owners) => {
-                for owner in owners {
-                    self.expire(*owner, events);
+            Command::Expire(lockers) => {
+                for locker in lockers {
+                    self.expire(*locker, events);
                 }
             }
-            Command::BreakDeadlocks(owner) => self.break_deadlocks(*owner, events),
+            Command::BreakDeadlocks(locker) => self.break_deadlocks(*locker, events),
         }
         Ok(Reply::Done)
     }
 
-    /// Returns the state of an owner that exists and has not expired.
-    pub(super) fn live_owner(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
-        match self.owners.get(&owner) {
+    /// Returns the state of a locker that exists and has not expired.
+    pub(super) fn live_locker(&self, locker: Locker) -> Result<&LockerState, Refusal> {
+        match self.lockers.get(&locker) {
             Some(state) if state.phase != Phase::Expired => Ok(state),
-            _ => Err(Refusal::UnknownOwner(owner)),
+            _ => Err(Refusal::UnknownLocker(locker)),
         }
     }
 
-    /// Like [`live_owner`](Self::live_owner), but fails for an aborted transaction too.
-    fn unaborted_owner(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
-        match self.live_owner(owner)? {
-            OwnerState { phase: Phase::Aborted(refusal), .. } => Err(refusal.clone()),
+    /// Like [`live_locker`](Self::live_locker), but fails for an aborted transaction too.
+    fn unaborted_locker(&self, locker: Locker) -> Result<&LockerState, Refusal> {
+        match self.live_locker(locker)? {
+            LockerState { phase: Phase::Aborted(refusal), .. } => Err(refusal.clone()),
             state => Ok(state),
         }
     }
 
-    /// Returns whether this request, or a later one of its owner, has been applied.
+    /// Returns whether this request, or a later one of its locker, has been applied.
     pub(crate) fn has_seen(&self, request_id: LockRequestId) -> bool {
-        self.owners.get(&request_id.owner).is_some_and(|state| request_id.seq <= state.seq)
+        self.lockers.get(&request_id.locker).is_some_and(|state| request_id.seq <= state.seq)
     }
 
-    pub(super) fn is_expired(&self, owner: Owner) -> bool {
-        self.owners.get(&owner).is_some_and(|state| state.phase == Phase::Expired)
+    pub(super) fn is_expired(&self, locker: Locker) -> bool {
+        self.lockers.get(&locker).is_some_and(|state| state.phase == Phase::Expired)
     }
 
-    pub(super) fn owner_mut(&mut self, owner: Owner) -> &mut OwnerState {
-        Arc::make_mut(self.owners.get_mut(&owner).expect("the caller has looked the owner up"))
+    pub(super) fn locker_mut(&mut self, locker: Locker) -> &mut LockerState {
+        Arc::make_mut(self.lockers.get_mut(&locker).expect("the caller has looked the locker up"))
     }
 
-    fn open(&mut self, options: OwnerOptions, nonce: u64) -> Result<Reply, Refusal> {
+    fn open(&mut self, options: LockerOptions, nonce: u64) -> Result<Reply, Refusal> {
         loop {
             self.last_session = self.last_session.wrapping_add(1);
-            let owner = Owner { nonce, ..Owner::session(self.last_session) };
+            let locker = Locker { nonce, ..Locker::session(self.last_session) };
             // `Register` may have taken this id.
-            if !self.owners.contains_key(&owner) {
-                self.register(owner, StartTimestamp(self.last_session), options)?;
-                return Ok(Reply::Opened(owner));
+            if !self.lockers.contains_key(&locker) {
+                self.register(locker, StartTimestamp(self.last_session), options)?;
+                return Ok(Reply::Opened(locker));
             }
         }
     }
 
     fn register(
         &mut self,
-        owner: Owner,
+        locker: Locker,
         start_ts: StartTimestamp,
-        options: OwnerOptions,
+        options: LockerOptions,
     ) -> Result<(), Refusal> {
-        if self.owners.contains_key(&owner) {
+        if self.lockers.contains_key(&locker) {
             return Ok(());
         }
-        if self.owners.len() >= MAX_OWNERS {
-            return Err(Refusal::TableFull(TableLimit::Owners));
+        if self.lockers.len() >= MAX_LOCKERS {
+            return Err(Refusal::TableFull(TableLimit::Lockers));
         }
 
-        let state = OwnerState {
+        let state = LockerState {
             start_ts,
             options,
             phase: Phase::Active,
@@ -305,7 +311,7 @@ impl TableState {
             claims: Vec::new(),
             timeout: Duration::ZERO,
         };
-        self.owners.insert(owner, Arc::new(state));
+        self.lockers.insert(locker, Arc::new(state));
         Ok(())
     }
 
@@ -316,23 +322,23 @@ impl TableState {
         events: &mut Vec<LockEvent>,
         execute: impl FnOnce(&mut Self, &mut Vec<LockEvent>) -> Result<Reply, Refusal>,
     ) -> Result<Reply, Refusal> {
-        if request_id.seq <= self.unaborted_owner(request_id.owner)?.seq {
+        if request_id.seq <= self.unaborted_locker(request_id.locker)?.seq {
             return Ok(self.outcome_of(request_id));
         }
 
         self.start_request(request_id, events);
         let reply = execute(self, events).unwrap_or_else(Reply::Refused);
-        self.owner_mut(request_id.owner).reply = reply.clone();
+        self.locker_mut(request_id.locker).reply = reply.clone();
         Ok(reply)
     }
 
-    /// Makes `request_id` the owner's latest request, and cancels the previous one if it is
+    /// Makes `request_id` the locker's latest request, and cancels the previous one if it is
     /// waiting. The stored reply is `Cancelled` until the caller overwrites it.
     fn start_request(&mut self, request_id: LockRequestId, events: &mut Vec<LockEvent>) {
-        self.refuse(request_id.owner, &Refusal::Cancelled, events);
+        self.refuse(request_id.locker, &Refusal::Cancelled, events);
         self.grant_unblocked(events);
 
-        let state = self.owner_mut(request_id.owner);
+        let state = self.locker_mut(request_id.locker);
         state.seq = request_id.seq;
         state.reply = Reply::Refused(Refusal::Cancelled);
         state.claims = Vec::new();
@@ -340,7 +346,7 @@ impl TableState {
 
     fn release(&mut self, release: &Release) -> Result<Reply, Refusal> {
         let Release { request_id, name, token } = release;
-        let state = self.owner_mut(request_id.owner);
+        let state = self.locker_mut(request_id.locker);
         let is_held =
             state.held.get(name).is_some_and(|hold| token.is_none() || hold.token == *token);
         if !is_held || state.phase == Phase::Prepared {
@@ -350,85 +356,87 @@ impl TableState {
         if state.options.discipline == Discipline::TwoPhase {
             state.phase = Phase::Shrinking;
         }
-        self.set_hold(request_id.owner, name, None);
+        self.set_hold(request_id.locker, name, None);
         self.freed.insert(name.clone());
         Ok(Reply::Done)
     }
 
-    /// Cancels a request, unless its owner has made a newer request or is prepared.
+    /// Cancels a request, unless its locker has made a newer request or is prepared.
     fn cancel(
         &mut self,
         request_id: LockRequestId,
         reason: &CancelReason,
         events: &mut Vec<LockEvent>,
     ) {
-        let Ok(state) = self.live_owner(request_id.owner) else { return };
+        let Ok(state) = self.live_locker(request_id.locker) else { return };
         if request_id.seq < state.seq || state.phase == Phase::Prepared {
             return;
         }
 
-        let owner = request_id.owner;
+        let locker = request_id.locker;
         let has_arrived = request_id.seq == state.seq;
         let is_granted = matches!(state.reply, Reply::Granted(_));
         match reason {
-            CancelReason::TimedOut if has_arrived => self.refuse(owner, &Refusal::TimedOut, events),
+            CancelReason::TimedOut if has_arrived => {
+                self.refuse(locker, &Refusal::TimedOut, events);
+            }
             CancelReason::TimedOut => {}
             // The cancellation overtook its request, which must not be granted when it arrives.
             CancelReason::Requested if !has_arrived => self.start_request(request_id, events),
-            CancelReason::Requested if is_granted => self.undo_grant(owner),
-            CancelReason::Requested => self.refuse(owner, &Refusal::Cancelled, events),
+            CancelReason::Requested if is_granted => self.undo_grant(locker),
+            CancelReason::Requested => self.refuse(locker, &Refusal::Cancelled, events),
         }
     }
 
-    /// Gives the owner back the holds that it had before its latest request was granted.
-    fn undo_grant(&mut self, owner: Owner) {
-        let state = self.owner_mut(owner);
+    /// Gives the locker back the holds that it had before its latest request was granted.
+    fn undo_grant(&mut self, locker: Locker) {
+        let state = self.locker_mut(locker);
         state.reply = Reply::Refused(Refusal::Cancelled);
         for claim in mem::take(&mut state.claims) {
-            self.set_hold(owner, &claim.name, claim.prior_hold);
+            self.set_hold(locker, &claim.name, claim.prior_hold);
             self.freed.insert(claim.name);
         }
     }
 
-    fn prepare(&mut self, owner: Owner) -> Result<(), Refusal> {
-        let state = self.unaborted_owner(owner)?;
+    fn prepare(&mut self, locker: Locker) -> Result<(), Refusal> {
+        let state = self.unaborted_locker(locker)?;
         if state.is_waiting() {
-            return Err(Refusal::StillWaiting(LockRequestId { owner, seq: state.seq }));
+            return Err(Refusal::StillWaiting(LockRequestId { locker, seq: state.seq }));
         }
-        self.owner_mut(owner).phase = Phase::Prepared;
+        self.locker_mut(locker).phase = Phase::Prepared;
         Ok(())
     }
 
-    /// Ends the owner's lease. Its locks stay blocked if the owner has a lock delay.
-    fn expire(&mut self, owner: Owner, events: &mut Vec<LockEvent>) {
-        let Ok(state) = self.live_owner(owner) else { return };
+    /// Ends the locker's lease. Its locks stay blocked if the locker has a lock delay.
+    fn expire(&mut self, locker: Locker, events: &mut Vec<LockEvent>) {
+        let Ok(state) = self.live_locker(locker) else { return };
         if state.phase == Phase::Prepared {
             return;
         }
 
-        events.push(LockEvent::LocksLost(owner, Refusal::UnknownOwner(owner)));
-        self.refuse(owner, &Refusal::UnknownOwner(owner), events);
+        events.push(LockEvent::LocksLost(locker, Refusal::UnknownLocker(locker)));
+        self.refuse(locker, &Refusal::UnknownLocker(locker), events);
 
-        let state = self.owner_mut(owner);
+        let state = self.locker_mut(locker);
         state.phase = Phase::Expired;
         if state.options.lock_delay.is_zero() || state.held.is_empty() {
-            self.remove(owner, events);
+            self.remove(locker, events);
         }
     }
 
-    fn remove(&mut self, owner: Owner, events: &mut Vec<LockEvent>) {
-        self.refuse(owner, &Refusal::Cancelled, events);
-        self.release_all(owner);
-        self.owners.remove(&owner);
+    fn remove(&mut self, locker: Locker, events: &mut Vec<LockEvent>) {
+        self.refuse(locker, &Refusal::Cancelled, events);
+        self.release_all(locker);
+        self.lockers.remove(&locker);
     }
 
-    /// Revokes all locks of an owner. A transaction is aborted; a session may acquire again.
-    pub(super) fn abort(&mut self, owner: Owner, refusal: &Refusal, events: &mut Vec<LockEvent>) {
-        self.refuse(owner, refusal, events);
-        self.release_all(owner);
+    /// Revokes all locks of a locker. A transaction is aborted; a session may acquire again.
+    pub(super) fn abort(&mut self, locker: Locker, refusal: &Refusal, events: &mut Vec<LockEvent>) {
+        self.refuse(locker, refusal, events);
+        self.release_all(locker);
 
         let revoked_up_to = self.last_token.unwrap_or(Token(0));
-        let state = self.owner_mut(owner);
+        let state = self.locker_mut(locker);
         state.revoked_up_to = revoked_up_to;
         state.claims = Vec::new();
         if let Reply::Granted(_) = state.reply {
@@ -438,41 +446,46 @@ impl TableState {
             state.phase = Phase::Aborted(refusal.clone());
         }
 
-        events.push(LockEvent::LocksLost(owner, refusal.clone()));
+        events.push(LockEvent::LocksLost(locker, refusal.clone()));
     }
 
-    /// Refuses the owner's latest request if it is waiting.
-    pub(super) fn refuse(&mut self, owner: Owner, refusal: &Refusal, events: &mut Vec<LockEvent>) {
-        let state = self.owner_mut(owner);
+    /// Refuses the locker's latest request if it is waiting.
+    pub(super) fn refuse(
+        &mut self,
+        locker: Locker,
+        refusal: &Refusal,
+        events: &mut Vec<LockEvent>,
+    ) {
+        let state = self.locker_mut(locker);
         if !state.is_waiting() {
             return;
         }
 
         state.reply = Reply::Refused(refusal.clone());
-        events.push(LockEvent::Refused(LockRequestId { owner, seq: state.seq }, refusal.clone()));
+        events.push(LockEvent::Refused(LockRequestId { locker, seq: state.seq }, refusal.clone()));
         for claim in mem::take(&mut state.claims) {
             self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
             self.freed.insert(claim.name);
         }
     }
 
-    fn release_all(&mut self, owner: Owner) {
-        let held = mem::take(&mut self.owner_mut(owner).held);
+    fn release_all(&mut self, locker: Locker) {
+        let held = mem::take(&mut self.locker_mut(locker).held);
         for name in held.into_keys() {
-            self.locks.update(&name, |lock| lock.holders.remove(&owner));
+            self.locks.update(&name, |lock| lock.holders.remove(&locker));
             self.freed.insert(name);
         }
     }
 
-    /// Sets or removes the owner's hold on a lock, in the owner's state and in the index.
-    pub(super) fn set_hold(&mut self, owner: Owner, name: &Name, hold: Option<Hold>) {
-        let held = &mut self.owner_mut(owner).held;
+    /// Sets or removes the locker's hold on a lock, in the locker's state and in the index.
+    pub(super) fn set_hold(&mut self, locker: Locker, name: &Name, hold: Option<Hold>) {
+        let held = &mut self.locker_mut(locker).held;
         if let Some(hold) = hold {
             held.insert(name.clone(), hold);
-            self.locks.update(name, |lock| lock.holders.insert(owner, hold.mode));
+            self.locks.update(name, |lock| lock.holders.insert(locker, hold.mode));
         } else {
             held.remove(name);
-            self.locks.update(name, |lock| lock.holders.remove(&owner));
+            self.locks.update(name, |lock| lock.holders.remove(&locker));
         }
     }
 }

@@ -7,9 +7,9 @@ use std::{
 
 use protocol::{SeqNum, Time};
 
-use super::state::{OwnerState, Phase, TableState};
+use super::state::{LockerState, Phase, TableState};
 use crate::{
-    CancelReason, Command, LockEvent, LockRequestId, Owner, Policy, Reply,
+    CancelReason, Command, LockEvent, LockRequestId, Locker, Policy, Reply,
     policy::DEADLOCK_SEARCH_DELAY,
 };
 
@@ -29,7 +29,7 @@ enum Lease {
     Restart,
 }
 
-/// The deadlines of one owner.
+/// The deadlines of one locker.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Deadlines {
     lease: Option<Time>,
@@ -47,18 +47,18 @@ impl Deadlines {
         [self.lease, self.lock_delay, self.timeout, self.search].into_iter().flatten().min()
     }
 
-    /// Makes the timers of the lease and of the lock delay match the owner's phase.
-    fn update_lease(&mut self, owner: &OwnerState, now: Time, lease: Lease) {
-        match owner.phase {
+    /// Makes the timers of the lease and of the lock delay match the locker's phase.
+    fn update_lease(&mut self, locker: &LockerState, now: Time, lease: Lease) {
+        match locker.phase {
             Phase::Prepared => self.lease = None,
             Phase::Expired => {
                 self.lease = None;
-                self.lock_delay.get_or_insert(now.plus(owner.options.lock_delay));
+                self.lock_delay.get_or_insert(now.plus(locker.options.lock_delay));
             }
             Phase::Active | Phase::Shrinking | Phase::Aborted(_) => {
                 let is_renewed = lease == Lease::Restart && !self.is_expiring;
                 if self.lease.is_none() || is_renewed {
-                    self.lease = owner.options.lease.map(|length| now.plus(length));
+                    self.lease = locker.options.lease.map(|length| now.plus(length));
                 }
             }
         }
@@ -66,23 +66,23 @@ impl Deadlines {
 
     /// Starts the timeout and the deadlock search of a request that has begun to wait, and stops
     /// those of a request that no longer waits.
-    fn update_wait(&mut self, owner: &OwnerState, now: Time, policy: Policy) {
-        if !owner.is_waiting() {
+    fn update_wait(&mut self, locker: &LockerState, now: Time, policy: Policy) {
+        if !locker.is_waiting() {
             self.seq = None;
             self.timeout = None;
             self.search = None;
             return;
         }
-        if self.seq == Some(owner.seq) {
+        if self.seq == Some(locker.seq) {
             return;
         }
 
-        self.seq = Some(owner.seq);
-        self.timeout = Some(now.plus(owner.timeout));
+        self.seq = Some(locker.seq);
+        self.timeout = Some(now.plus(locker.timeout));
 
-        // No request waits for an owner that holds no locks and is last in each queue, so that
-        // owner cannot close a cycle.
-        let can_deadlock = policy == Policy::Detect && !owner.held.is_empty();
+        // No request waits for a locker that holds no locks and is last in each queue, so that
+        // locker cannot close a cycle.
+        let can_deadlock = policy == Policy::Detect && !locker.held.is_empty();
         self.search = if can_deadlock { Some(now.plus(DEADLOCK_SEARCH_DELAY)) } else { None };
     }
 }
@@ -91,9 +91,9 @@ impl Deadlines {
 /// that the state applies.
 #[derive(Debug, Default)]
 pub struct Timers {
-    owners: BTreeMap<Owner, Deadlines>,
-    /// Each owner at its earliest deadline.
-    by_deadline: BTreeSet<(Time, Owner)>,
+    lockers: BTreeMap<Locker, Deadlines>,
+    /// Each locker at its earliest deadline.
+    by_deadline: BTreeSet<(Time, Locker)>,
 }
 
 impl Timers {
@@ -101,8 +101,8 @@ impl Timers {
     #[must_use]
     pub fn start(state: &TableState, now: Time) -> Self {
         let mut timers = Self::default();
-        for owner in state.owners.keys() {
-            timers.update(state, now, *owner, Lease::Keep);
+        for locker in state.lockers.keys() {
+            timers.update(state, now, *locker, Lease::Keep);
         }
         timers
     }
@@ -113,13 +113,13 @@ impl Timers {
         self.by_deadline.first().map(|(due, _)| *due)
     }
 
-    /// Restarts the owner's lease. Returns false, and does nothing, if its timer has fired.
-    pub fn renew(&mut self, state: &TableState, now: Time, owner: Owner) -> bool {
-        self.update(state, now, owner, Lease::Restart);
-        !self.owners.get(&owner).is_some_and(|deadlines| deadlines.is_expiring)
+    /// Restarts the locker's lease. Returns false, and does nothing, if its timer has fired.
+    pub fn renew(&mut self, state: &TableState, now: Time, locker: Locker) -> bool {
+        self.update(state, now, locker, Lease::Restart);
+        !self.lockers.get(&locker).is_some_and(|deadlines| deadlines.is_expiring)
     }
 
-    /// Starts and stops timers after `state` has applied `command`. A request renews its owner's
+    /// Starts and stops timers after `state` has applied `command`. A request renews its locker's
     /// lease.
     pub fn on_applied(
         &mut self,
@@ -130,23 +130,26 @@ impl Timers {
         events: &[LockEvent],
     ) {
         match (command, reply) {
-            (_, Reply::Opened(owner)) | (Command::Register { owner, .. }, _) => {
-                self.update(state, now, *owner, Lease::Restart);
+            (_, Reply::Opened(locker)) | (Command::Register { locker, .. }, _) => {
+                self.update(state, now, *locker, Lease::Restart);
             }
             (Command::Acquire(acquire), _) => {
-                self.update(state, now, acquire.request_id.owner, Lease::Restart);
+                self.update(state, now, acquire.request_id.locker, Lease::Restart);
             }
             (Command::Release(release), _) => {
-                self.update(state, now, release.request_id.owner, Lease::Restart);
+                self.update(state, now, release.request_id.locker, Lease::Restart);
             }
-            (Command::Prepare(owner) | Command::Close(owner) | Command::EndLockDelay(owner), _) => {
-                self.update(state, now, *owner, Lease::Keep);
+            (
+                Command::Prepare(locker) | Command::Close(locker) | Command::EndLockDelay(locker),
+                _,
+            ) => {
+                self.update(state, now, *locker, Lease::Keep);
             }
             _ => {}
         }
 
         for event in events {
-            self.update(state, now, event.owner(), Lease::Keep);
+            self.update(state, now, event.locker(), Lease::Keep);
         }
     }
 
@@ -165,28 +168,28 @@ impl Timers {
             is_due
         };
 
-        while let Some(&(due, owner)) = self.by_deadline.first()
+        while let Some(&(due, locker)) = self.by_deadline.first()
             && due <= now
             && expired.len() + commands.len() < MAX_FIRED
         {
-            let mut deadlines = self.owners[&owner];
+            let mut deadlines = self.lockers[&locker];
             if fire_if_due(&mut deadlines.lease) {
                 deadlines.is_expiring = true;
-                expired.push(owner);
+                expired.push(locker);
             }
 
             if fire_if_due(&mut deadlines.lock_delay) {
-                commands.push(Command::EndLockDelay(owner));
+                commands.push(Command::EndLockDelay(locker));
             }
 
             if fire_if_due(&mut deadlines.search) && searches < MAX_SEARCHES {
-                // An owner can close a cycle only if some request waits for one of its locks.
-                let is_awaited = state.oldest_waiter_behind(owner).is_some();
+                // A locker can close a cycle only if some request waits for one of its locks.
+                let is_awaited = state.oldest_waiter_behind(locker).is_some();
                 if is_awaited {
                     searches += 1;
                 }
-                if is_awaited && state.find_cycle(owner).is_some() {
-                    commands.push(Command::BreakDeadlocks(owner));
+                if is_awaited && state.find_cycle(locker).is_some() {
+                    commands.push(Command::BreakDeadlocks(locker));
                 } else {
                     deadlines.search = None;
                 }
@@ -195,14 +198,14 @@ impl Timers {
             if fire_if_due(&mut deadlines.timeout)
                 && let Some(seq) = deadlines.seq
             {
-                let request_id = LockRequestId { owner, seq };
+                let request_id = LockRequestId { locker, seq };
                 commands.push(Command::Cancel { request_id, reason: CancelReason::TimedOut });
             }
 
-            self.set(owner, deadlines);
+            self.set(locker, deadlines);
         }
 
-        // Expiries go first and together, so that no lock is granted to an owner whose lease is
+        // Expiries go first and together, so that no lock is granted to a locker whose lease is
         // over.
         if !expired.is_empty() {
             commands.insert(0, Command::Expire(expired));
@@ -210,33 +213,33 @@ impl Timers {
         commands
     }
 
-    /// Makes the owner's timers match its state.
-    fn update(&mut self, state: &TableState, now: Time, owner: Owner, lease: Lease) {
-        let Some(entry) = state.owners.get(&owner) else {
-            self.set(owner, Deadlines::default());
+    /// Makes the locker's timers match its state.
+    fn update(&mut self, state: &TableState, now: Time, locker: Locker, lease: Lease) {
+        let Some(entry) = state.lockers.get(&locker) else {
+            self.set(locker, Deadlines::default());
             return;
         };
 
-        let old = self.owners.get(&owner).copied().unwrap_or_default();
+        let old = self.lockers.get(&locker).copied().unwrap_or_default();
         let mut new = old;
         new.update_lease(entry, now, lease);
         new.update_wait(entry, now, state.policy);
         if new != old {
-            self.set(owner, new);
+            self.set(locker, new);
         }
     }
 
-    /// Replaces the owner's deadlines. An owner without a deadline is forgotten.
-    fn set(&mut self, owner: Owner, deadlines: Deadlines) {
-        if let Some(old) = self.owners.remove(&owner)
+    /// Replaces the locker's deadlines. A locker without a deadline is forgotten.
+    fn set(&mut self, locker: Locker, deadlines: Deadlines) {
+        if let Some(old) = self.lockers.remove(&locker)
             && let Some(due) = old.earliest()
         {
-            self.by_deadline.remove(&(due, owner));
+            self.by_deadline.remove(&(due, locker));
         }
 
         if let Some(due) = deadlines.earliest() {
-            self.owners.insert(owner, deadlines);
-            self.by_deadline.insert((due, owner));
+            self.lockers.insert(locker, deadlines);
+            self.by_deadline.insert((due, locker));
         }
     }
 }

@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 
 use super::state::TableState;
 use crate::{
-    Grant, LockMode, LockRequestId, Name, Owner, Policy, Refusal, Reply, Token, policy::Priority,
+    Grant, LockMode, LockRequestId, Locker, Name, Policy, Refusal, Reply, Token, policy::Priority,
 };
 
 /// The maximum number of locks in a view. Chosen so that a view fits in one frame.
 pub const MAX_LOCKS_SHOWN: usize = 256;
 /// The maximum number of holders, and of waiters, shown for one lock.
-const MAX_OWNERS_SHOWN: usize = 64;
+const MAX_LOCKERS_SHOWN: usize = 64;
 /// The maximum number of blockers shown for one waiter.
 const MAX_BLOCKERS_SHOWN: usize = 8;
 
@@ -18,7 +18,7 @@ const MAX_BLOCKERS_SHOWN: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderView {
     /// The holder.
-    pub owner: Owner,
+    pub locker: Locker,
     /// The held mode.
     pub mode: LockMode,
     /// The fencing token.
@@ -31,11 +31,11 @@ pub struct HolderView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaiterView {
     /// The waiter.
-    pub owner: Owner,
+    pub locker: Locker,
     /// The requested mode.
     pub mode: LockMode,
-    /// The owners that the request waits for. Long lists are truncated.
-    pub blockers: Vec<Owner>,
+    /// The lockers that the request waits for. Long lists are truncated.
+    pub blockers: Vec<Locker>,
 }
 
 /// The holders and waiters of one lock.
@@ -71,7 +71,7 @@ impl TableState {
             policy: self.policy,
             names: names.len(),
             locks: names.take(MAX_LOCKS_SHOWN).filter_map(|name| self.inspect(name)).collect(),
-            waiting: self.owners.values().filter(|state| state.is_waiting()).count(),
+            waiting: self.lockers.values().filter(|state| state.is_waiting()).count(),
         }
     }
 
@@ -81,27 +81,27 @@ impl TableState {
         let lock = self.locks.by_name.get(name)?;
 
         let mut holders = Vec::new();
-        for (&owner, &mode) in lock.holders.iter().take(MAX_OWNERS_SHOWN) {
-            let token = self.owners[&owner].held[name].token;
-            holders.push(HolderView { owner, mode, token, is_expired: self.is_expired(owner) });
+        for (&locker, &mode) in lock.holders.iter().take(MAX_LOCKERS_SHOWN) {
+            let token = self.lockers[&locker].held[name].token;
+            holders.push(HolderView { locker, mode, token, is_expired: self.is_expired(locker) });
         }
 
         let mut queue = Vec::new();
-        for (&position, &mode) in lock.queue.iter().take(MAX_OWNERS_SHOWN) {
+        for (&position, &mode) in lock.queue.iter().take(MAX_LOCKERS_SHOWN) {
             let blockers = lock
                 .blockers(position, mode)
                 .take(MAX_BLOCKERS_SHOWN)
-                .map(|blocker| blocker.owner)
+                .map(|blocker| blocker.locker)
                 .collect();
-            queue.push(WaiterView { owner: position.owner, mode, blockers });
+            queue.push(WaiterView { locker: position.locker, mode, blockers });
         }
 
         Some(LockView { name: name.clone(), holders, queue })
     }
 
-    /// Returns the locks of `owner`, ordered by name.
-    pub fn held_by(&self, owner: Owner) -> impl Iterator<Item = Grant> {
-        let held = self.live_owner(owner).into_iter().flat_map(|state| &state.held);
+    /// Returns the locks of `locker`, ordered by name.
+    pub fn held_by(&self, locker: Locker) -> impl Iterator<Item = Grant> {
+        let held = self.live_locker(locker).into_iter().flat_map(|state| &state.held);
         held.map(|(name, hold)| Grant { name: name.clone(), mode: hold.mode, token: hold.token })
     }
 
@@ -111,18 +111,18 @@ impl TableState {
         self.locks.entries
     }
 
-    /// Looks at the first waiter for each lock that `owner` holds, and returns the oldest of them.
+    /// Looks at the first waiter for each lock that `locker` holds, and returns the oldest of them.
     #[must_use]
-    pub fn oldest_waiter_behind(&self, owner: Owner) -> Option<Priority> {
-        let names = self.owners.get(&owner)?.held.keys();
+    pub fn oldest_waiter_behind(&self, locker: Locker) -> Option<Priority> {
+        let names = self.lockers.get(&locker)?.held.keys();
         let first = names.filter_map(|name| self.locks.by_name.get(name)?.queue.keys().next());
-        first.map(|position| self.priority(position.owner)).min()
+        first.map(|position| self.priority(position.locker)).min()
     }
 
-    /// Returns the youngest of the owners that hold `name`.
+    /// Returns the youngest of the lockers that hold `name`.
     #[must_use]
     pub fn youngest_holder(&self, name: &Name) -> Option<Priority> {
-        self.locks.by_name.get(name)?.holders.keys().map(|owner| self.priority(*owner)).max()
+        self.locks.by_name.get(name)?.holders.keys().map(|locker| self.priority(*locker)).max()
     }
 
     pub(crate) fn policy(&self) -> Policy {
@@ -131,19 +131,19 @@ impl TableState {
 
     /// Returns the current outcome of a request that the table has seen.
     pub(crate) fn outcome_of(&self, request_id: LockRequestId) -> Reply {
-        match self.live_owner(request_id.owner) {
+        match self.live_locker(request_id.locker) {
             Ok(state) if state.seq == request_id.seq => state.reply.clone(),
             Ok(_) => Reply::Refused(Refusal::StaleRequest(request_id)),
             Err(refusal) => Reply::Refused(refusal),
         }
     }
 
-    /// Returns the token up to which the grants of `owner` were revoked.
-    pub(crate) fn revoked_up_to(&self, owner: Owner) -> Result<Token, Refusal> {
-        Ok(self.live_owner(owner)?.revoked_up_to)
+    /// Returns the token up to which the grants of `locker` were revoked.
+    pub(crate) fn revoked_up_to(&self, locker: Locker) -> Result<Token, Refusal> {
+        Ok(self.live_locker(locker)?.revoked_up_to)
     }
 
-    pub(super) fn priority(&self, owner: Owner) -> Priority {
-        Priority { start_ts: self.owners[&owner].start_ts, owner }
+    pub(super) fn priority(&self, locker: Locker) -> Priority {
+        Priority { start_ts: self.lockers[&locker].start_ts, locker }
     }
 }

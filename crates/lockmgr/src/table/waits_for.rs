@@ -14,7 +14,7 @@ use super::{
     state::TableState,
 };
 use crate::{
-    Discipline, LockEvent, LockMode, LockRequestId, Name, Owner, Refusal, WaitEdge,
+    Discipline, LockEvent, LockMode, LockRequestId, Locker, Name, Refusal, WaitEdge,
     command::MAX_REPORTED_EDGES,
 };
 
@@ -23,28 +23,28 @@ use crate::{
 type Scanned<'a> = BTreeMap<&'a Name, QueuePosition>;
 
 impl TableState {
-    /// Returns the outgoing edges of `request_id.owner`, if it is waiting.
+    /// Returns the outgoing edges of `request_id.locker`, if it is waiting.
     #[must_use]
     pub fn edges_of(&self, request_id: LockRequestId) -> Vec<WaitEdge> {
-        self.unscanned_edges(request_id.owner, &mut Scanned::new())
+        self.unscanned_edges(request_id.locker, &mut Scanned::new())
     }
 
-    /// Returns the outgoing edges of `owner` that `scanned` does not cover, and updates `scanned`.
+    /// Returns the outgoing edges of `locker` that `scanned` does not cover, and updates `scanned`.
     ///
     /// The start of a search needs a `scanned` of its own. If it is upgrading a lock, it is also a
     /// holder: its scan skips that holder, and later scans must still find it.
-    fn unscanned_edges<'a>(&'a self, owner: Owner, scanned: &mut Scanned<'a>) -> Vec<WaitEdge> {
-        let Some(state) = self.owners.get(&owner).filter(|waiter| waiter.is_waiting()) else {
+    fn unscanned_edges<'a>(&'a self, locker: Locker, scanned: &mut Scanned<'a>) -> Vec<WaitEdge> {
+        let Some(state) = self.lockers.get(&locker).filter(|waiter| waiter.is_waiting()) else {
             return Vec::new();
         };
 
         let mut edges = Vec::new();
         for (claim, lock) in self.contended(&state.claims) {
             let edge = |blocker: Blocker| WaitEdge {
-                waiter: LockRequestId { owner, seq: state.seq },
+                waiter: LockRequestId { locker, seq: state.seq },
                 name: claim.name.clone(),
                 requested_mode: claim.mode,
-                blocker: blocker.owner,
+                blocker: blocker.locker,
                 blocker_mode: blocker.mode,
                 is_holder: blocker.is_holder,
             };
@@ -68,16 +68,16 @@ impl TableState {
     /// Returns a cycle through `start`. Each edge's blocker is the next edge's waiter.
     ///
     /// The graph may also have cycles without `start`, and `start` may no longer exist.
-    pub(super) fn find_cycle(&self, start: Owner) -> Option<Vec<WaitEdge>> {
-        // This is a breadth-first search. It remembers the edge that first led to each owner.
-        let mut reached_by: BTreeMap<Owner, WaitEdge> = BTreeMap::new();
+    pub(super) fn find_cycle(&self, start: Locker) -> Option<Vec<WaitEdge>> {
+        // This is a breadth-first search. It remembers the edge that first led to each locker.
+        let mut reached_by: BTreeMap<Locker, WaitEdge> = BTreeMap::new();
         let mut scanned = Scanned::new();
         let mut edges = VecDeque::from(self.unscanned_edges(start, &mut Scanned::new()));
 
         while let Some(edge) = edges.pop_front() {
             if edge.blocker == start {
                 // Follow the remembered edges back to `start`, which has no such edge.
-                let previous = |next: &WaitEdge| reached_by.remove(&next.waiter.owner);
+                let previous = |next: &WaitEdge| reached_by.remove(&next.waiter.locker);
                 let mut cycle: Vec<_> = std::iter::successors(Some(edge), previous).collect();
                 cycle.reverse();
                 return Some(cycle);
@@ -95,14 +95,14 @@ impl TableState {
     ///
     /// The victim is [aborted](Self::abort) under [`Discipline::TwoPhase`], and otherwise only
     /// [refused](Self::refuse). Its [`Refusal::Deadlock`] has the cycle's first [`MAX_REPORTED_EDGES`].
-    pub(super) fn break_deadlocks(&mut self, start: Owner, events: &mut Vec<LockEvent>) {
+    pub(super) fn break_deadlocks(&mut self, start: Locker, events: &mut Vec<LockEvent>) {
         while let Some(mut cycle) = self.find_cycle(start) {
             let youngest = cycle.iter().map(|edge| self.priority(edge.blocker)).max();
-            let victim = youngest.expect("a cycle has edges").owner;
+            let victim = youngest.expect("a cycle has edges").locker;
 
             cycle.truncate(MAX_REPORTED_EDGES);
             let refusal = Refusal::Deadlock(cycle);
-            match self.owners[&victim].options.discipline {
+            match self.lockers[&victim].options.discipline {
                 Discipline::Unrestricted => self.refuse(victim, &refusal, events),
                 Discipline::TwoPhase => self.abort(victim, &refusal, events),
             }

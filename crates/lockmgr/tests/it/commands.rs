@@ -1,12 +1,12 @@
 //! Helpers that build commands.
 
 use lockmgr::{
-    Acquire, Command, LockMode, LockRequestId, LockSpec, Owner, Release, SeqNum, WaitPolicy,
+    Acquire, Command, LockMode, LockRequestId, LockSpec, Locker, Release, SeqNum, WaitPolicy,
     limits::MAX_DURATION,
 };
 
 pub(crate) fn request_id(session: u64, seq: u64) -> LockRequestId {
-    LockRequestId { owner: Owner::session(session), seq: SeqNum(seq) }
+    LockRequestId { locker: Locker::session(session), seq: SeqNum(seq) }
 }
 
 pub(crate) fn exclusive(name: &str) -> Vec<LockSpec> {

@@ -33,7 +33,7 @@ pub(crate) fn reply(reply: &Reply) -> String {
         format!("{name} in {mode} with token {}", token.map_or(0, |token| token.0))
     };
     match reply {
-        Reply::Opened(owner) => format!("session {owner}"),
+        Reply::Opened(locker) => format!("session {locker}"),
         Reply::Granted(grants) => format!("granted {}", list(grants.iter().map(grant))),
         Reply::Refused(refusal) => format!("refused: {}: {refusal}", variant_name(refusal)),
         Reply::Waiting => "waiting".into(),
@@ -55,9 +55,9 @@ pub(crate) fn event(event: &LockEvent) -> String {
 pub(crate) fn lock(state: &TableState, name: &str) -> String {
     let Some(lock) = state.inspect(&name.into()) else { return "free".into() };
     let holders =
-        lock.holders.iter().map(|holder| format!("{} holds {}", holder.owner, holder.mode));
+        lock.holders.iter().map(|holder| format!("{} holds {}", holder.locker, holder.mode));
     let waiters =
-        lock.queue.iter().map(|waiter| format!("{} awaits {}", waiter.owner, waiter.mode));
+        lock.queue.iter().map(|waiter| format!("{} awaits {}", waiter.locker, waiter.mode));
     list(holders.chain(waiters))
 }
 

@@ -1,7 +1,7 @@
 //! Golden bytes of log entries, queries, replies and a snapshot.
 
 use lockmgr::{
-    CancelReason, Command, LockStateMachine, Owner, OwnerOptions, Policy, Token,
+    CancelReason, Command, LockStateMachine, Locker, LockerOptions, Policy, Token,
     internals::{LockServiceReply, LogEntry, Query},
     limits::MAX_DURATION,
 };
@@ -12,14 +12,14 @@ use crate::commands::{acquire, exclusive, release, request_id};
 
 #[test]
 fn golden_bytes_are_unchanged() {
-    let older = Owner::session(1);
-    let younger = Owner::session(2);
-    let open = Command::Open { options: OwnerOptions::session(MAX_DURATION), nonce: 0 };
+    let older = Locker::session(1);
+    let younger = Locker::session(2);
+    let open = Command::Open { options: LockerOptions::session(MAX_DURATION), nonce: 0 };
     let timeouts = vec![
         Command::BreakDeadlocks(younger),
         Command::Cancel { request_id: request_id(2, 2), reason: CancelReason::TimedOut },
-        Command::Expire(vec![Owner::session(3)]),
-        Command::EndLockDelay(Owner::session(3)),
+        Command::Expire(vec![Locker::session(3)]),
+        Command::EndLockDelay(Locker::session(3)),
     ];
     let entries = [
         LogEntry::NewEpoch(Policy::Detect),
@@ -35,7 +35,7 @@ fn golden_bytes_are_unchanged() {
             request_id: request_id(2, 4),
             reason: CancelReason::Requested,
         }),
-        LogEntry::Client(Command::Close(Owner::session(3))),
+        LogEntry::Client(Command::Close(Locker::session(3))),
         LogEntry::SkipTokens(Token(1)),
     ];
     let queries = [

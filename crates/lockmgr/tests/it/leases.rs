@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lockmgr::{
-    Command, LockScheduler, LockStateMachine, Owner, OwnerOptions, Policy, Refusal, Reply, Token,
+    Command, LockScheduler, LockStateMachine, Locker, LockerOptions, Policy, Refusal, Reply, Token,
     internals::{LockServiceReply, LogEntry, Query},
     limits::MAX_DURATION,
 };
@@ -23,9 +23,9 @@ use crate::commands::{acquire, exclusive, release, request_id};
 
 const LEASE: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(1);
-const SESSION: Owner = Owner::session(1);
+const SESSION: Locker = Locker::session(1);
 const OPEN: LogEntry =
-    LogEntry::Client(Command::Open { options: OwnerOptions::session(LEASE), nonce: 0 });
+    LogEntry::Client(Command::Open { options: LockerOptions::session(LEASE), nonce: 0 });
 const RENEWED: Option<LockServiceReply> =
     Some(LockServiceReply::Renewed { revoked_up_to: Token(0) });
 
@@ -61,7 +61,7 @@ impl Harness {
     fn with_waiter() -> Self {
         let mut node = Self::with_session();
         node.submit(&LogEntry::Client(Command::Open {
-            options: OwnerOptions::session(MAX_DURATION),
+            options: LockerOptions::session(MAX_DURATION),
             nonce: 0,
         }));
         for session in [1, 2] {
@@ -80,7 +80,7 @@ impl Harness {
             .state()
             .inspect(&"k".into())
             .expect("a held lock");
-        (lock.holders[0].owner.client, lock.holders[0].token)
+        (lock.holders[0].locker.client, lock.holders[0].token)
     }
 
     /// Advances the clock and returns the leader's proposals.
@@ -152,7 +152,7 @@ fn renewal_is_refused_once_expiry_is_proposed() {
     node.submit(&expiry(1));
     assert_eq!(
         node.renew(),
-        Some(LockServiceReply::Outcome(Reply::Refused(Refusal::UnknownOwner(SESSION))))
+        Some(LockServiceReply::Outcome(Reply::Refused(Refusal::UnknownLocker(SESSION))))
     );
     assert_eq!(node.advance(LEASE), []);
 }
@@ -299,6 +299,6 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
 #[test]
 fn release_is_urgent_and_acquisition_is_not() {
     let is_urgent = |command| LockStateMachine::is_urgent(&LogEntry::Client(command));
-    assert!(is_urgent(release(1, 2, "k")) && is_urgent(Command::Close(Owner::session(1))));
+    assert!(is_urgent(release(1, 2, "k")) && is_urgent(Command::Close(Locker::session(1))));
     assert!(!is_urgent(acquire(1, 1, exclusive("k"))));
 }

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use lockmgr::{
     Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec,
-    LockStateMachine, Owner, OwnerOptions, Policy, Refusal, Reply, StartTimestamp, Table,
+    LockStateMachine, Locker, LockerOptions, Policy, Refusal, Reply, StartTimestamp, Table,
     TableLimit, Timers,
     internals::LogEntry,
     limits::{
-        MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_LOCKS_SHOWN, MAX_NAME_LEN,
-        MAX_OWNERS, MAX_REPORTED_EDGES,
+        MAX_DURATION, MAX_ENTRIES, MAX_LOCKERS, MAX_LOCKS_PER_REQUEST, MAX_LOCKS_SHOWN,
+        MAX_NAME_LEN, MAX_REPORTED_EDGES,
     },
 };
 use paxosrsm::{Codec, StateMachine};
@@ -17,14 +17,14 @@ use protocol::Time;
 
 use crate::commands::{acquire, exclusive, release, request_id};
 
-const OPEN: Command = Command::Open { options: OwnerOptions::session(MAX_DURATION), nonce: 0 };
+const OPEN: Command = Command::Open { options: LockerOptions::session(MAX_DURATION), nonce: 0 };
 
 fn apply(table: &mut Table, command: Command) -> Reply {
     table.apply(Time::ZERO, command, &mut Vec::new())
 }
 
-fn register(owner: Owner) -> Command {
-    Command::Register { owner, start_ts: StartTimestamp(0), options: OwnerOptions::TRANSACTION }
+fn register(locker: Locker) -> Command {
+    Command::Register { locker, start_ts: StartTimestamp(0), options: LockerOptions::TRANSACTION }
 }
 
 fn table_with_sessions(sessions: u64) -> Table {
@@ -34,7 +34,7 @@ fn table_with_sessions(sessions: u64) -> Table {
 fn table_with_policy(policy: Policy, sessions: u64) -> Table {
     let mut table = Table::without_tokens(policy);
     for session in 1..=sessions {
-        assert_eq!(apply(&mut table, OPEN), Reply::Opened(Owner::session(session)));
+        assert_eq!(apply(&mut table, OPEN), Reply::Opened(Locker::session(session)));
     }
     table
 }
@@ -53,16 +53,16 @@ fn invalid_commands_are_refused() {
         (acquire(1, 1, Vec::new()), InvalidCommand::LockList),
         (release(1, 1, ""), InvalidCommand::Name),
         (
-            Command::Open { options: OwnerOptions::session(Duration::ZERO), nonce: 0 },
+            Command::Open { options: LockerOptions::session(Duration::ZERO), nonce: 0 },
             InvalidCommand::Duration,
         ),
         (
-            Command::Open { options: OwnerOptions::session(too_long), nonce: 0 },
+            Command::Open { options: LockerOptions::session(too_long), nonce: 0 },
             InvalidCommand::Duration,
         ),
         (
             Command::Open {
-                options: OwnerOptions { lock_delay: too_long, ..OwnerOptions::TRANSACTION },
+                options: LockerOptions { lock_delay: too_long, ..LockerOptions::TRANSACTION },
                 nonce: 0,
             },
             InvalidCommand::Duration,
@@ -83,9 +83,9 @@ fn table_takes_larger_requests_than_the_service() {
 }
 
 #[test]
-fn full_table_refuses_requests_until_owner_closes() {
-    let mut table = table_with_sessions(MAX_OWNERS as u64);
-    assert_eq!(apply(&mut table, OPEN), Reply::Refused(Refusal::TableFull(TableLimit::Owners)));
+fn full_table_refuses_requests_until_locker_closes() {
+    let mut table = table_with_sessions(MAX_LOCKERS as u64);
+    assert_eq!(apply(&mut table, OPEN), Reply::Refused(Refusal::TableFull(TableLimit::Lockers)));
     let specs = numbered_specs(MAX_LOCKS_PER_REQUEST, 1, LockMode::S);
     for session in 1..=(MAX_ENTRIES / MAX_LOCKS_PER_REQUEST) as u64 {
         apply(&mut table, acquire(session, 1, specs.clone()));
@@ -97,7 +97,7 @@ fn full_table_refuses_requests_until_owner_closes() {
         matches!(apply(&mut table, acquire(2, 2, specs)), Reply::Granted(_)),
         "held locks need no new entries"
     );
-    apply(&mut table, Command::Close(Owner::session(2)));
+    apply(&mut table, Command::Close(Locker::session(2)));
     assert!(matches!(apply(&mut table, OPEN), Reply::Opened(_)));
     let reply = apply(&mut table, acquire(1, 3, exclusive("k")));
     assert!(matches!(reply, Reply::Granted(grants) if grants[0].token.is_none()));
@@ -106,9 +106,9 @@ fn full_table_refuses_requests_until_owner_closes() {
 #[test]
 fn new_session_skips_id_in_use() {
     let mut table = table_with_sessions(0);
-    let owner = Owner::session(1);
-    apply(&mut table, register(owner));
-    assert_eq!(apply(&mut table, OPEN), Reply::Opened(Owner::session(2)));
+    let locker = Locker::session(1);
+    apply(&mut table, register(locker));
+    assert_eq!(apply(&mut table, OPEN), Reply::Opened(Locker::session(2)));
 }
 
 #[test]
@@ -116,14 +116,14 @@ fn largest_view_fits_in_one_frame() {
     let mut table = table_with_sessions(0);
     // 70 holders and 70 waiters per lock exceed what a view shows. Large ids take the most bytes.
     for number in 0..140 {
-        let owner = Owner::session(u64::MAX - number);
-        apply(&mut table, register(owner));
+        let locker = Locker::session(u64::MAX - number);
+        apply(&mut table, register(locker));
         let specs = numbered_specs(
             MAX_LOCKS_SHOWN + 1,
             MAX_NAME_LEN,
             if number < 70 { LockMode::S } else { LockMode::X },
         );
-        apply(&mut table, acquire(owner.client, 1, specs));
+        apply(&mut table, acquire(locker.client, 1, specs));
     }
     let view = table.state().view();
     assert_eq!(
@@ -177,7 +177,7 @@ fn mass_expiry_is_split_into_bounded_log_entries() {
     // One call fires at most 32,768 timers.
     for count in [32_768, 7_232] {
         let commands = timers.fire(table.state(), Time::ZERO.plus(MAX_DURATION));
-        assert!(matches!(&commands[..], [Command::Expire(owners)] if owners.len() == count));
+        assert!(matches!(&commands[..], [Command::Expire(lockers)] if lockers.len() == count));
         assert!(protocol::codec::size(&commands) < paxosrsm::consensus::MAX_COMMAND_BYTES as u64);
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt::Debug, time::Duration};
 
 use lockmgr::{
     Acquire, CancelReason, Command, DEADLOCK_SEARCH_DELAY, Discipline, LockEvent, LockMode,
-    LockRequestId, LockSpec, LockStateMachine, Name, Owner, OwnerOptions, Release, Reply, SeqNum,
+    LockRequestId, LockSpec, LockStateMachine, Locker, LockerOptions, Name, Release, Reply, SeqNum,
     StartTimestamp, Timers, Token, WaitEdge, WaitPolicy,
     internals::{Applied, LockServiceReply, LogEntry, POLICIES, Query},
 };
@@ -16,7 +16,7 @@ use crate::describe::{self, list};
 use crate::reference_model::{Model, Phase, grants};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-const OWNERS: u64 = 7;
+const LOCKERS: u64 = 7;
 
 #[test]
 fn table_matches_reference_model() {
@@ -158,8 +158,8 @@ impl Run {
         let found = in_words(&actual.reply, &actual.events);
         let expected = in_words(reply, events);
 
-        let new_holders = |reply: &Reply, events: &[LockEvent]| -> BTreeSet<Owner> {
-            grants(&actual.command, reply, events).iter().map(|granted| granted.owner).collect()
+        let new_holders = |reply: &Reply, events: &[LockEvent]| -> BTreeSet<Locker> {
+            grants(&actual.command, reply, events).iter().map(|granted| granted.locker).collect()
         };
         let granted = new_holders(&actual.reply, &actual.events);
         let unblocked = new_holders(reply, events);
@@ -189,8 +189,8 @@ impl Run {
             entries += count;
             let actual = state.inspect(&name).map(|lock| {
                 let holders =
-                    lock.holders.iter().map(|holder| (holder.owner, holder.mode)).collect();
-                (holders, lock.queue.iter().map(|waiter| (waiter.owner, waiter.mode)).collect())
+                    lock.holders.iter().map(|holder| (holder.locker, holder.mode)).collect();
+                (holders, lock.queue.iter().map(|waiter| (waiter.locker, waiter.mode)).collect())
             });
             let expected = (count > 0).then_some((holders, queue));
             simulator::assert_same!(
@@ -206,23 +206,23 @@ impl Run {
             "lock outcomes: the index counts {counted} of {entries} entries"
         );
 
-        for (&owner, modeled) in &model.owners {
+        for (&locker, modeled) in &model.lockers {
             if modeled.phase == Phase::Expired {
                 continue;
             }
             assert!(
-                state.held_by(owner).eq(modeled.held.values().cloned()),
-                "lock outcomes: {owner} does not hold exactly what it was granted"
+                state.held_by(locker).eq(modeled.held.values().cloned()),
+                "lock outcomes: {locker} does not hold exactly what it was granted"
             );
             let outcome = self.machine.query(Query::Outcome(modeled.request_id));
             assert!(
                 outcome == LockServiceReply::Outcome(modeled.reply.clone()),
-                "lock outcomes: the stored reply of {owner} must be: {}",
+                "lock outcomes: the stored reply of {locker} must be: {}",
                 describe::reply(&modeled.reply)
             );
 
             let found = state.edges_of(modeled.request_id);
-            let edges = model.edges(owner);
+            let edges = model.edges(locker);
             for edge in &found {
                 assert!(edges.contains(edge), "grant order: the table wrongly says that {edge}");
             }
@@ -253,8 +253,8 @@ impl Run {
         let fired = self.timers.fire(self.machine.state(), self.model.now);
         let mut timeouts = fired.clone();
         timeouts.retain(|command| !matches!(command, Command::BreakDeadlocks(_)));
-        if let Some(Command::Expire(owners)) = timeouts.first_mut() {
-            owners.sort();
+        if let Some(Command::Expire(lockers)) = timeouts.first_mut() {
+            lockers.sort();
         }
         let due = self.expected_timeouts();
         assert!(sorted(&timeouts) == sorted(&due), "lock timers: {timeouts:?} fire, not {due:?}");
@@ -270,15 +270,16 @@ impl Run {
             "lock timers: a deadline remains in the past"
         );
 
-        let owners = self.model.owners.iter();
-        let searched = owners.filter(|(_, modeled)| {
+        let lockers = self.model.lockers.iter();
+        let searched = lockers.filter(|(_, modeled)| {
             modeled.requested_at.plus(DEADLOCK_SEARCH_DELAY) <= self.model.now
         });
-        let mut edges: Vec<_> = searched.flat_map(|(owner, _)| self.model.edges(*owner)).collect();
-        // Repeatedly remove the edges to owners that do not wait. Edges remain only if there is a
+        let mut edges: Vec<_> =
+            searched.flat_map(|(locker, _)| self.model.edges(*locker)).collect();
+        // Repeatedly remove the edges to lockers that do not wait. Edges remain only if there is a
         // cycle.
-        for _ in 0..OWNERS {
-            let waiters: Vec<_> = edges.iter().map(|edge| edge.waiter.owner).collect();
+        for _ in 0..LOCKERS {
+            let waiters: Vec<_> = edges.iter().map(|edge| edge.waiter.locker).collect();
             edges.retain(|edge| waiters.contains(&edge.blocker));
         }
         let edges: String = edges.iter().map(|edge| format!("\n{edge}")).collect();
@@ -289,14 +290,14 @@ impl Run {
         let now = self.model.now;
         let mut expired = Vec::new();
         let mut due = Vec::new();
-        for (&owner, modeled) in &self.model.owners {
+        for (&locker, modeled) in &self.model.lockers {
             let is_over = |length| modeled.timer_start.plus(length) <= now;
             match modeled.phase {
                 Phase::Expired if is_over(modeled.options.lock_delay) => {
-                    due.push(Command::EndLockDelay(owner));
+                    due.push(Command::EndLockDelay(locker));
                 }
                 Phase::Expired | Phase::Prepared => {}
-                _ if modeled.options.lease.is_some_and(is_over) => expired.push(owner),
+                _ if modeled.options.lease.is_some_and(is_over) => expired.push(locker),
                 _ => {}
             }
             if let (Reply::Waiting, WaitPolicy::Timeout(wait)) =
@@ -317,12 +318,12 @@ impl Run {
     }
 
     fn renew(&mut self) {
-        let owner = self.random_owner();
+        let locker = self.random_locker();
         let now = self.model.now;
-        event!("{owner} renews its lease");
-        let is_renewed = self.timers.renew(self.machine.state(), now, owner);
-        if let Ok(modeled) = self.model.live_owner(owner) {
-            assert!(is_renewed, "lock timers: the lease of {owner} is not renewed");
+        event!("{locker} renews its lease");
+        let is_renewed = self.timers.renew(self.machine.state(), now, locker);
+        if let Ok(modeled) = self.model.live_locker(locker) {
+            assert!(is_renewed, "lock timers: the lease of {locker} is not renewed");
             modeled.timer_start = now;
         }
     }
@@ -340,37 +341,37 @@ impl Run {
         );
         self.machine = restored;
         self.timers = Timers::start(self.machine.state(), self.model.now);
-        for modeled in self.model.owners.values_mut() {
+        for modeled in self.model.lockers.values_mut() {
             modeled.timer_start = self.model.now;
             modeled.requested_at = self.model.now;
         }
     }
 
-    /// Picks an owner. Waiting and unknown owners are picked less often.
-    fn random_owner(&mut self) -> Owner {
-        let mut owners = vec![Owner::session(u64::MAX)];
-        for (&owner, modeled) in &self.model.owners {
-            owners.extend(vec![owner; if modeled.reply == Reply::Waiting { 2 } else { 6 }]);
+    /// Picks a locker. Waiting and unknown lockers are picked less often.
+    fn random_locker(&mut self) -> Locker {
+        let mut lockers = vec![Locker::session(u64::MAX)];
+        for (&locker, modeled) in &self.model.lockers {
+            lockers.extend(vec![locker; if modeled.reply == Reply::Waiting { 2 } else { 6 }]);
         }
-        self.pick(&owners)
+        self.pick(&lockers)
     }
 
     fn random_command(&mut self) -> Command {
         self.counter += 1;
-        if self.rng.below(OWNERS) >= self.model.owners.len() as u64 {
-            return self.new_owner();
+        if self.rng.below(LOCKERS) >= self.model.lockers.len() as u64 {
+            return self.new_locker();
         }
 
-        let owner = self.random_owner();
-        let request_id = LockRequestId { owner, seq: SeqNum(self.counter) };
+        let locker = self.random_locker();
+        let request_id = LockRequestId { locker, seq: SeqNum(self.counter) };
         match self.rng.below(100) {
             0..54 => self.random_acquire(request_id),
             54..70 => {
                 let name = self.pick(&NAMES).into();
                 let held = self
                     .model
-                    .owners
-                    .get(&owner)
+                    .lockers
+                    .get(&locker)
                     .and_then(|modeled| modeled.held.get(&name)?.token);
                 let token = self.pick(&[None, held, held, Some(Token(1))]);
                 Command::Release(Release { request_id, name, token })
@@ -380,8 +381,11 @@ impl Run {
                 self.in_flight[self.in_flight.len() - 1 - age].clone()
             }
             80..88 => {
-                let request_id =
-                    self.model.owners.get(&owner).map_or(request_id, |modeled| modeled.request_id);
+                let request_id = self
+                    .model
+                    .lockers
+                    .get(&locker)
+                    .map_or(request_id, |modeled| modeled.request_id);
                 Command::Cancel { request_id, reason: CancelReason::Requested }
             }
             88..90 => {
@@ -390,22 +394,22 @@ impl Run {
                 self.in_flight.push(overtaken);
                 Command::Cancel { request_id, reason: CancelReason::Requested }
             }
-            90..92 => Command::Prepare(owner),
-            _ => Command::Close(owner),
+            90..92 => Command::Prepare(locker),
+            _ => Command::Close(locker),
         }
     }
 
-    fn new_owner(&mut self) -> Command {
-        let options = OwnerOptions {
+    fn new_locker(&mut self) -> Command {
+        let options = LockerOptions {
             discipline: self.pick(&[Discipline::Unrestricted, Discipline::TwoPhase]),
             lease: self.pick(&[None, Some(50), Some(300), Some(5_000)]).map(Duration::from_millis),
             lock_delay: Duration::from_millis(self.pick(&[0, 0, 30])),
         };
-        let owner = Owner { client: 0, nonce: 0, number: self.counter };
+        let locker = Locker { client: 0, nonce: 0, number: self.counter };
         let start_ts = StartTimestamp(self.rng.below(30));
         self.pick(&[
             Command::Open { options, nonce: 0 },
-            Command::Register { owner, start_ts, options },
+            Command::Register { locker, start_ts, options },
         ])
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use lockmgr::{
     Acquire, CancelReason, Command, Discipline, Grant, LockEvent, LockMode, LockRequestId,
-    LockSpec, Name, Owner, OwnerOptions, Policy, Refusal, Release, Reply, SeqNum, StartTimestamp,
+    LockSpec, Locker, LockerOptions, Name, Policy, Refusal, Release, Reply, SeqNum, StartTimestamp,
     Token, WaitEdge, WaitPolicy, internals::Applied,
 };
 use protocol::Time;
@@ -21,9 +21,9 @@ pub(crate) enum Phase {
     Expired,
 }
 
-pub(crate) struct ModelOwner {
+pub(crate) struct ModelLocker {
     start_ts: StartTimestamp,
-    pub(crate) options: OwnerOptions,
+    pub(crate) options: LockerOptions,
     pub(crate) phase: Phase,
     /// The start of the current lease or lock delay.
     pub(crate) timer_start: Time,
@@ -38,7 +38,7 @@ pub(crate) struct ModelOwner {
     pub(crate) requested_at: Time,
 }
 
-impl ModelOwner {
+impl ModelLocker {
     /// Returns the locks of the waiting request that are not yet held in a sufficient mode.
     fn missing_locks(&self) -> impl Iterator<Item = &LockSpec> {
         let lacks =
@@ -48,22 +48,22 @@ impl ModelOwner {
 }
 
 /// Returns the grants in the reply and the events of a command.
-pub(crate) fn grants(command: &Command, reply: &Reply, events: &[LockEvent]) -> Vec<OwnerGrants> {
+pub(crate) fn grants(command: &Command, reply: &Reply, events: &[LockEvent]) -> Vec<LockerGrants> {
     let mut all = Vec::new();
     for event in events {
         if let LockEvent::Granted(id, grants) = event {
-            all.push(OwnerGrants { owner: id.owner, grants: grants.clone() });
+            all.push(LockerGrants { locker: id.locker, grants: grants.clone() });
         }
     }
     if let (Command::Acquire(acquire), Reply::Granted(grants)) = (command, reply) {
-        all.push(OwnerGrants { owner: acquire.request_id.owner, grants: grants.clone() });
+        all.push(LockerGrants { locker: acquire.request_id.locker, grants: grants.clone() });
     }
     all
 }
 
-/// The locks that one command has granted to one owner.
-pub(crate) struct OwnerGrants {
-    pub(crate) owner: Owner,
+/// The locks that one command has granted to one locker.
+pub(crate) struct LockerGrants {
+    pub(crate) locker: Locker,
     grants: Vec<Grant>,
 }
 
@@ -71,13 +71,13 @@ pub(crate) struct OwnerGrants {
 pub(crate) struct Model {
     pub(crate) policy: Policy,
     pub(crate) now: Time,
-    pub(crate) owners: BTreeMap<Owner, ModelOwner>,
+    pub(crate) lockers: BTreeMap<Locker, ModelLocker>,
     sessions: u64,
     arrivals: u64,
     tokens: u64,
     events: Vec<LockEvent>,
     /// The real table's grants in this command, in the order of their tokens.
-    actual_grants: Vec<OwnerGrants>,
+    actual_grants: Vec<LockerGrants>,
 }
 
 impl Model {
@@ -97,14 +97,14 @@ impl Model {
             Command::Open { options, .. } => {
                 self.sessions += 1;
                 self.register(
-                    Owner::session(self.sessions),
+                    Locker::session(self.sessions),
                     StartTimestamp(self.sessions),
                     *options,
                 );
-                return Ok(Reply::Opened(Owner::session(self.sessions)));
+                return Ok(Reply::Opened(Locker::session(self.sessions)));
             }
-            Command::Register { owner, start_ts, options } => {
-                self.register(*owner, *start_ts, *options);
+            Command::Register { locker, start_ts, options } => {
+                self.register(*locker, *start_ts, *options);
             }
             Command::Acquire(acquire) => {
                 return self
@@ -114,26 +114,26 @@ impl Model {
                 return self.request(release.request_id, |model| model.release(release));
             }
             Command::Cancel { request_id, reason } => self.cancel(*request_id, reason),
-            Command::Prepare(owner) => match self.live_owner(*owner)? {
-                ModelOwner { phase: Phase::Aborted(refusal), .. } => return Err(refusal.clone()),
+            Command::Prepare(locker) => match self.live_locker(*locker)? {
+                ModelLocker { phase: Phase::Aborted(refusal), .. } => return Err(refusal.clone()),
                 state if state.reply == Reply::Waiting => {
                     return Err(Refusal::StillWaiting(state.request_id));
                 }
                 state => state.phase = Phase::Prepared,
             },
-            Command::Close(owner) => {
-                if self.live_owner(*owner).is_ok() {
-                    self.refuse(*owner, Refusal::Cancelled);
-                    self.owners.remove(owner);
+            Command::Close(locker) => {
+                if self.live_locker(*locker).is_ok() {
+                    self.refuse(*locker, Refusal::Cancelled);
+                    self.lockers.remove(locker);
                 }
             }
-            Command::Expire(owners) => {
-                for owner in owners {
-                    self.expire(*owner);
+            Command::Expire(lockers) => {
+                for locker in lockers {
+                    self.expire(*locker);
                 }
             }
-            Command::EndLockDelay(owner) => {
-                self.owners.remove(owner);
+            Command::EndLockDelay(locker) => {
+                self.lockers.remove(locker);
             }
             Command::BreakDeadlocks(_) => {
                 for event in &actual.events {
@@ -147,24 +147,24 @@ impl Model {
         Ok(Reply::Done)
     }
 
-    fn owner_mut(&mut self, owner: Owner) -> &mut ModelOwner {
-        self.owners.get_mut(&owner).expect("a known owner")
+    fn locker_mut(&mut self, locker: Locker) -> &mut ModelLocker {
+        self.lockers.get_mut(&locker).expect("a known locker")
     }
 
-    pub(crate) fn live_owner(&mut self, owner: Owner) -> Result<&mut ModelOwner, Refusal> {
-        let state = self.owners.get_mut(&owner).filter(|state| state.phase != Phase::Expired);
-        state.ok_or(Refusal::UnknownOwner(owner))
+    pub(crate) fn live_locker(&mut self, locker: Locker) -> Result<&mut ModelLocker, Refusal> {
+        let state = self.lockers.get_mut(&locker).filter(|state| state.phase != Phase::Expired);
+        state.ok_or(Refusal::UnknownLocker(locker))
     }
 
-    fn register(&mut self, owner: Owner, start_ts: StartTimestamp, options: OwnerOptions) {
-        self.owners.entry(owner).or_insert(ModelOwner {
+    fn register(&mut self, locker: Locker, start_ts: StartTimestamp, options: LockerOptions) {
+        self.lockers.entry(locker).or_insert(ModelLocker {
             start_ts,
             options,
             phase: Phase::Active,
             timer_start: self.now,
             held: BTreeMap::new(),
             held_before: BTreeMap::new(),
-            request_id: LockRequestId { owner, seq: SeqNum(0) },
+            request_id: LockRequestId { locker, seq: SeqNum(0) },
             reply: Reply::Refused(Refusal::Cancelled),
             specs: Vec::new(),
             arrival: 0,
@@ -178,9 +178,9 @@ impl Model {
         request_id: LockRequestId,
         execute: impl FnOnce(&mut Self) -> Result<Reply, Refusal>,
     ) -> Result<Reply, Refusal> {
-        self.live_owner(request_id.owner)?.timer_start = self.now;
-        match &self.owners[&request_id.owner] {
-            ModelOwner { phase: Phase::Aborted(refusal), .. } => return Err(refusal.clone()),
+        self.live_locker(request_id.locker)?.timer_start = self.now;
+        match &self.lockers[&request_id.locker] {
+            ModelLocker { phase: Phase::Aborted(refusal), .. } => return Err(refusal.clone()),
             state if request_id < state.request_id => {
                 return Err(Refusal::StaleRequest(request_id));
             }
@@ -189,9 +189,9 @@ impl Model {
         }
         self.cancel(request_id, &CancelReason::Requested);
         self.grant_all();
-        self.owner_mut(request_id.owner).request_id = request_id;
+        self.locker_mut(request_id.locker).request_id = request_id;
         let reply = execute(self).unwrap_or_else(Reply::Refused);
-        self.owner_mut(request_id.owner).reply = reply.clone();
+        self.locker_mut(request_id.locker).reply = reply.clone();
         // The request's own outcome is reported in its reply, not as an event.
         self.events
             .retain(|event| !matches!(event, LockEvent::Refused(id, _) if *id == request_id));
@@ -199,31 +199,31 @@ impl Model {
     }
 
     fn acquire(&mut self, acquire: &Acquire, actual: &Reply) -> Result<Reply, Refusal> {
-        let owner = acquire.request_id.owner;
-        if self.owner_mut(owner).phase == Phase::Shrinking {
-            self.abort(owner, Refusal::Shrinking(owner));
+        let locker = acquire.request_id.locker;
+        if self.locker_mut(locker).phase == Phase::Shrinking {
+            self.abort(locker, Refusal::Shrinking(locker));
         }
-        if self.owner_mut(owner).phase != Phase::Active {
-            return Err(Refusal::Shrinking(owner));
+        if self.locker_mut(locker).phase != Phase::Active {
+            return Err(Refusal::Shrinking(locker));
         }
 
         self.arrivals += 1;
         let arrival = self.arrivals;
         let now = self.now;
-        let state = self.owner_mut(owner);
+        let state = self.locker_mut(locker);
         state.arrival = arrival;
         state.requested_at = now;
         state.wait_policy = acquire.wait_policy;
         state.reply = Reply::Waiting;
         state.specs = acquire.specs.clone();
 
-        let mut outgoing = self.edges(owner);
-        let mut incoming = self.forbidden_edges_to(owner);
+        let mut outgoing = self.edges(locker);
+        let mut incoming = self.forbidden_edges_to(locker);
         outgoing.retain(|edge| acquire.wait_policy == WaitPolicy::NoWait || !self.is_allowed(edge));
         let blocker =
             outgoing.iter().position(|edge| self.is_named(actual, &edge.name, edge.blocker));
         let waiter =
-            incoming.iter().position(|edge| self.is_named(actual, &edge.name, edge.waiter.owner));
+            incoming.iter().position(|edge| self.is_named(actual, &edge.name, edge.waiter.locker));
         let is_first = blocker.into_iter().chain(waiter).min().unwrap_or(0) == 0;
         simulator::assert_choice(
             is_first,
@@ -235,10 +235,10 @@ impl Model {
         if acquire.wait_policy == WaitPolicy::NoWait {
             let blockers = outgoing.iter().map(|edge| (edge.name.clone(), edge.blocker));
             match blockers
-                .chain(incoming.iter().map(|edge| (edge.name.clone(), edge.waiter.owner)))
+                .chain(incoming.iter().map(|edge| (edge.name.clone(), edge.waiter.locker)))
                 .next()
             {
-                Some((name, by)) if self.live_owner(by).is_err() => {
+                Some((name, by)) if self.live_locker(by).is_err() => {
                     return Err(Refusal::LockDelay(name));
                 }
                 Some((name, by)) => return Err(Refusal::Conflict { name, by }),
@@ -253,7 +253,7 @@ impl Model {
             [incoming, outgoing]
         };
         for edge in edges.concat() {
-            let waiter = edge.waiter.owner;
+            let waiter = edge.waiter.locker;
             let name = edge.name.clone();
             if self.is_allowed(&edge) || !self.edges(waiter).contains(&edge) {
                 continue;
@@ -264,26 +264,28 @@ impl Model {
             }
         }
 
-        if self.is_grantable(owner) {
-            self.grant(owner);
+        if self.is_grantable(locker) {
+            self.grant(locker);
         }
-        Ok(self.owner_mut(owner).reply.clone())
+        Ok(self.locker_mut(locker).reply.clone())
     }
 
     /// Returns whether `reply` is a refusal because of the conflict with `other` over `lock`.
-    fn is_named(&self, reply: &Reply, lock: &Name, other: Owner) -> bool {
+    fn is_named(&self, reply: &Reply, lock: &Name, other: Locker) -> bool {
         let Reply::Refused(refusal) = reply else { return false };
         match refusal {
             Refusal::Conflict { name, by }
             | Refusal::Died { name, by }
             | Refusal::Wounded { name, by } => name == lock && *by == other,
-            Refusal::LockDelay(name) => name == lock && self.owners[&other].phase == Phase::Expired,
+            Refusal::LockDelay(name) => {
+                name == lock && self.lockers[&other].phase == Phase::Expired
+            }
             _ => false,
         }
     }
 
     fn release(&mut self, Release { request_id, name, token }: &Release) -> Result<Reply, Refusal> {
-        let state = self.owner_mut(request_id.owner);
+        let state = self.locker_mut(request_id.locker);
         let is_held =
             state.held.get(name).is_some_and(|grant| token.is_none() || grant.token == *token);
         if !is_held || state.phase == Phase::Prepared {
@@ -297,15 +299,15 @@ impl Model {
     }
 
     fn cancel(&mut self, request_id: LockRequestId, reason: &CancelReason) {
-        let Ok(state) = self.live_owner(request_id.owner) else { return };
+        let Ok(state) = self.live_locker(request_id.locker) else { return };
         if *reason == CancelReason::TimedOut && request_id == state.request_id {
-            self.refuse(request_id.owner, Refusal::TimedOut);
+            self.refuse(request_id.locker, Refusal::TimedOut);
         } else if *reason == CancelReason::Requested
             && request_id >= state.request_id
             && state.phase != Phase::Prepared
         {
-            self.refuse(request_id.owner, Refusal::Cancelled);
-            let state = self.owner_mut(request_id.owner);
+            self.refuse(request_id.locker, Refusal::Cancelled);
+            let state = self.locker_mut(request_id.locker);
             if request_id == state.request_id {
                 let Reply::Granted(_) = state.reply else { return };
                 state.held = state.held_before.clone();
@@ -315,48 +317,48 @@ impl Model {
         }
     }
 
-    fn expire(&mut self, owner: Owner) {
-        if self.live_owner(owner).is_ok() {
-            self.refuse(owner, Refusal::UnknownOwner(owner));
-            self.events.push(LockEvent::LocksLost(owner, Refusal::UnknownOwner(owner)));
-            self.owner_mut(owner).timer_start = self.now;
-            self.owner_mut(owner).phase = Phase::Expired;
-            if self.owner_mut(owner).held.is_empty()
-                || self.owner_mut(owner).options.lock_delay.is_zero()
+    fn expire(&mut self, locker: Locker) {
+        if self.live_locker(locker).is_ok() {
+            self.refuse(locker, Refusal::UnknownLocker(locker));
+            self.events.push(LockEvent::LocksLost(locker, Refusal::UnknownLocker(locker)));
+            self.locker_mut(locker).timer_start = self.now;
+            self.locker_mut(locker).phase = Phase::Expired;
+            if self.locker_mut(locker).held.is_empty()
+                || self.locker_mut(locker).options.lock_delay.is_zero()
             {
-                self.owners.remove(&owner);
+                self.lockers.remove(&locker);
             }
         }
     }
 
     fn break_cycle(&mut self, cycle: &[WaitEdge]) {
         for (edge, next) in cycle.iter().zip(cycle.iter().cycle().skip(1)) {
-            let is_edge = self.edges(edge.waiter.owner).contains(edge);
+            let is_edge = self.edges(edge.waiter.locker).contains(edge);
             assert!(is_edge, "deadlock detection: it is not true that {edge}");
             assert!(
-                edge.blocker == next.waiter.owner,
+                edge.blocker == next.waiter.locker,
                 "deadlock detection: in the reported cycle, \"{next}\" cannot follow \"{edge}\""
             );
         }
         let (_, victim) =
             cycle.iter().map(|edge| self.priority(edge.blocker)).max().expect("an edge");
-        match self.owner_mut(victim).options.discipline {
+        match self.locker_mut(victim).options.discipline {
             Discipline::Unrestricted => self.refuse(victim, Refusal::Deadlock(cycle.to_vec())),
             Discipline::TwoPhase => self.abort(victim, Refusal::Deadlock(cycle.to_vec())),
         }
     }
 
-    fn refuse(&mut self, owner: Owner, refusal: Refusal) {
-        if self.owner_mut(owner).reply == Reply::Waiting {
-            self.owner_mut(owner).reply = Reply::Refused(refusal.clone());
-            self.events.push(LockEvent::Refused(self.owners[&owner].request_id, refusal));
+    fn refuse(&mut self, locker: Locker, refusal: Refusal) {
+        if self.locker_mut(locker).reply == Reply::Waiting {
+            self.locker_mut(locker).reply = Reply::Refused(refusal.clone());
+            self.events.push(LockEvent::Refused(self.lockers[&locker].request_id, refusal));
         }
     }
 
-    fn abort(&mut self, owner: Owner, refusal: Refusal) {
-        self.refuse(owner, refusal.clone());
-        self.events.push(LockEvent::LocksLost(owner, refusal.clone()));
-        let state = self.owner_mut(owner);
+    fn abort(&mut self, locker: Locker, refusal: Refusal) {
+        self.refuse(locker, refusal.clone());
+        self.events.push(LockEvent::LocksLost(locker, refusal.clone()));
+        let state = self.locker_mut(locker);
         state.held.clear();
         if matches!(state.reply, Reply::Granted(_)) {
             state.reply = Reply::Refused(refusal.clone());
@@ -366,15 +368,15 @@ impl Model {
         }
     }
 
-    fn is_grantable(&self, owner: Owner) -> bool {
-        self.owners[&owner].reply == Reply::Waiting && self.edges(owner).is_empty()
+    fn is_grantable(&self, locker: Locker) -> bool {
+        self.lockers[&locker].reply == Reply::Waiting && self.edges(locker).is_empty()
     }
 
-    fn grant(&mut self, owner: Owner) -> Vec<Grant> {
-        let state = self.owners.get_mut(&owner).expect("a known owner");
+    fn grant(&mut self, locker: Locker) -> Vec<Grant> {
+        let state = self.lockers.get_mut(&locker).expect("a known locker");
         state.held_before = state.held.clone();
 
-        let actual = self.actual_grants.iter().find(|granted| granted.owner == owner);
+        let actual = self.actual_grants.iter().find(|granted| granted.locker == locker);
         let token_of = |name: &Name| actual?.grants.iter().find(|grant| grant.name == *name)?.token;
         let mut missing_locks: Vec<_> = state.missing_locks().cloned().collect();
         let mut tokens = missing_locks.iter().filter_map(|spec| token_of(&spec.name)).zip(1..);
@@ -384,7 +386,7 @@ impl Model {
         for LockSpec { name, mode } in missing_locks {
             if let Some(Token(token)) = token_of(&name) {
                 let last = std::mem::replace(&mut self.tokens, token);
-                assert!(token > last, "fencing tokens: {owner} gets token {token} after {last}");
+                assert!(token > last, "fencing tokens: {locker} gets token {token} after {last}");
             }
             state.held.insert(name.clone(), Grant { name, mode, token: Some(Token(self.tokens)) });
         }
@@ -401,23 +403,25 @@ impl Model {
 
     fn grant_all(&mut self) {
         loop {
-            let granted = self.actual_grants.iter().map(|granted| &granted.owner);
-            let mut candidates = granted.chain(self.owners.keys());
-            let Some(&owner) = candidates.find(|owner| self.is_grantable(**owner)) else { return };
-            let grants = self.grant(owner);
-            self.events.push(LockEvent::Granted(self.owners[&owner].request_id, grants));
+            let granted = self.actual_grants.iter().map(|granted| &granted.locker);
+            let mut candidates = granted.chain(self.lockers.keys());
+            let Some(&locker) = candidates.find(|locker| self.is_grantable(**locker)) else {
+                return;
+            };
+            let grants = self.grant(locker);
+            self.events.push(LockEvent::Granted(self.lockers[&locker].request_id, grants));
         }
     }
 
-    fn priority(&self, owner: Owner) -> (StartTimestamp, Owner) {
-        (self.owners[&owner].start_ts, owner)
+    fn priority(&self, locker: Locker) -> (StartTimestamp, Locker) {
+        (self.lockers[&locker].start_ts, locker)
     }
 
     /// Returns whether the policy allows this wait.
     pub(crate) fn is_allowed(&self, edge: &WaitEdge) -> bool {
-        let is_older = self.priority(edge.waiter.owner) < self.priority(edge.blocker);
+        let is_older = self.priority(edge.waiter.locker) < self.priority(edge.blocker);
         let is_immune =
-            matches!(self.owners[&edge.blocker].phase, Phase::Prepared | Phase::Expired);
+            matches!(self.lockers[&edge.blocker].phase, Phase::Prepared | Phase::Expired);
         match self.policy {
             Policy::WoundWait => !is_older || is_immune,
             Policy::WaitDie => is_older,
@@ -425,44 +429,44 @@ impl Model {
         }
     }
 
-    pub(crate) fn holders(&self, name: &Name) -> Vec<(Owner, LockMode)> {
-        self.owners
+    pub(crate) fn holders(&self, name: &Name) -> Vec<(Locker, LockMode)> {
+        self.lockers
             .iter()
-            .filter_map(|(owner, state)| Some((*owner, state.held.get(name)?.mode)))
+            .filter_map(|(locker, state)| Some((*locker, state.held.get(name)?.mode)))
             .collect()
     }
 
-    pub(crate) fn queue(&self, name: &Name) -> Vec<(Owner, LockMode)> {
+    pub(crate) fn queue(&self, name: &Name) -> Vec<(Locker, LockMode)> {
         let mut queue = Vec::new();
-        for (owner, state) in &self.owners {
+        for (locker, state) in &self.lockers {
             queue.extend(
                 state
                     .missing_locks()
                     .filter(|spec| spec.name == *name)
-                    .map(|spec| (*owner, spec.mode)),
+                    .map(|spec| (*locker, spec.mode)),
             );
         }
         // Upgrades go first. The rest is ordered by age or by arrival, depending on the policy.
-        queue.sort_by_key(|(owner, _)| {
-            let state = &self.owners[owner];
+        queue.sort_by_key(|(locker, _)| {
+            let state = &self.lockers[locker];
             let by_age = self.policy != Policy::Detect;
-            (!state.held.contains_key(name), by_age.then(|| self.priority(*owner)), state.arrival)
+            (!state.held.contains_key(name), by_age.then(|| self.priority(*locker)), state.arrival)
         });
         queue
     }
 
-    /// Returns the outgoing waits-for edges of `owner`.
-    pub(crate) fn edges(&self, owner: Owner) -> Vec<WaitEdge> {
+    /// Returns the outgoing waits-for edges of `locker`.
+    pub(crate) fn edges(&self, locker: Locker) -> Vec<WaitEdge> {
         let mut edges = Vec::new();
-        let waiter = self.owners[&owner].request_id;
-        for LockSpec { name, mode } in self.owners[&owner].missing_locks() {
+        let waiter = self.lockers[&locker].request_id;
+        for LockSpec { name, mode } in self.lockers[&locker].missing_locks() {
             let holders = self.holders(name).into_iter().map(|holder| (holder, true));
-            let ahead = self.queue(name).into_iter().take_while(|(queued, _)| *queued != owner);
+            let ahead = self.queue(name).into_iter().take_while(|(queued, _)| *queued != locker);
             for ((blocker, blocker_mode), is_holder) in
                 holders.chain(ahead.map(|queued| (queued, false)))
             {
                 let are_both_shared = *mode == LockMode::S && blocker_mode == LockMode::S;
-                if blocker != owner && !are_both_shared {
+                if blocker != locker && !are_both_shared {
                     edges.push(WaitEdge {
                         waiter,
                         name: name.clone(),
@@ -477,11 +481,11 @@ impl Model {
         edges
     }
 
-    fn forbidden_edges_to(&self, owner: Owner) -> Vec<WaitEdge> {
+    fn forbidden_edges_to(&self, locker: Locker) -> Vec<WaitEdge> {
         let mut edges = Vec::new();
-        for LockSpec { name, .. } in self.owners[&owner].missing_locks() {
+        for LockSpec { name, .. } in self.lockers[&locker].missing_locks() {
             let all = self.queue(name).into_iter().flat_map(|(waiter, _)| self.edges(waiter));
-            edges.extend(all.filter(|edge| edge.name == *name && edge.blocker == owner));
+            edges.extend(all.filter(|edge| edge.name == *name && edge.blocker == locker));
         }
         edges.retain(|edge| !self.is_allowed(edge));
         edges

@@ -1,40 +1,40 @@
-//! One small test for each rule of the lock table. A lower id is an older owner.
+//! One small test for each rule of the lock table. A lower id is an older locker.
 
 use lockmgr::LockMode::{self, S, X};
 use lockmgr::{
-    CancelReason, Command, LockEvent, LockSpec, Owner, OwnerOptions, Policy, Refusal, Reply, Table,
-    Token, limits::MAX_DURATION,
+    CancelReason, Command, LockEvent, LockSpec, Locker, LockerOptions, Policy, Refusal, Reply,
+    Table, Token, limits::MAX_DURATION,
 };
 use protocol::Time;
 
 use crate::commands::{acquire, exclusive, release, request_id};
 use crate::describe;
 
-const SESSION: OwnerOptions = OwnerOptions::session(MAX_DURATION);
+const SESSION: LockerOptions = LockerOptions::session(MAX_DURATION);
 
-/// An owner, and the lock that it requests.
+/// A locker, and the lock that it requests.
 type Request = (u64, &'static str, LockMode);
 
 struct Locks {
     table: Table,
-    /// The sequence number of the latest request. One counter serves all owners.
+    /// The sequence number of the latest request. One counter serves all lockers.
     seq: u64,
     /// The side effects of the latest command.
     events: Vec<LockEvent>,
 }
 
 impl Locks {
-    fn new(policy: Policy, options: OwnerOptions, requests: &[Request]) -> Self {
+    fn new(policy: Policy, options: LockerOptions, requests: &[Request]) -> Self {
         simulator::begin_run();
-        simulator::event!("the policy is {policy}, and owner 1 is the oldest of 5");
+        simulator::event!("the policy is {policy}, and locker 1 is the oldest of 5");
         let mut locks = Self { table: Table::with_tokens(policy), seq: 0, events: Vec::new() };
         simulator::untraced(|| {
             for _ in 0..5 {
                 locks.apply(Command::Open { options, nonce: 0 });
             }
         });
-        for &(owner, name, mode) in requests {
-            locks.acquire(owner, &[name], mode);
+        for &(locker, name, mode) in requests {
+            locks.acquire(locker, &[name], mode);
         }
         locks
     }
@@ -51,30 +51,30 @@ impl Locks {
         reply
     }
 
-    fn acquire(&mut self, owner: u64, names: &[&str], mode: LockMode) -> Reply {
+    fn acquire(&mut self, locker: u64, names: &[&str], mode: LockMode) -> Reply {
         self.seq += 1;
         let specs = names.iter().map(|name| LockSpec::new(*name, mode));
-        self.apply(acquire(owner, self.seq, specs.collect()))
+        self.apply(acquire(locker, self.seq, specs.collect()))
     }
 
-    fn release(&mut self, owner: u64, name: &str) {
+    fn release(&mut self, locker: u64, name: &str) {
         self.seq += 1;
-        self.apply(release(owner, self.seq, name));
+        self.apply(release(locker, self.seq, name));
     }
 
-    fn cancel(&mut self, owner: u64, seq: u64) {
+    fn cancel(&mut self, locker: u64, seq: u64) {
         let reason = CancelReason::Requested;
-        self.apply(Command::Cancel { request_id: request_id(owner, seq), reason });
+        self.apply(Command::Cancel { request_id: request_id(locker, seq), reason });
     }
 
     /// Returns the victims, in ascending order.
     fn break_deadlocks(&mut self, start: u64) -> Vec<u64> {
-        self.apply(Command::BreakDeadlocks(Owner::session(start)));
+        self.apply(Command::BreakDeadlocks(Locker::session(start)));
         let mut victims: Vec<_> = self
             .events
             .iter()
             .filter_map(|event| match event {
-                LockEvent::Refused(id, Refusal::Deadlock(_)) => Some(id.owner.client),
+                LockEvent::Refused(id, Refusal::Deadlock(_)) => Some(id.locker.client),
                 _ => None,
             })
             .collect();
@@ -86,8 +86,8 @@ impl Locks {
         describe::lock(self.table.state(), name)
     }
 
-    fn token(&self, owner: u64) -> Option<Token> {
-        self.table.held_by(Owner::session(owner)).next()?.token
+    fn token(&self, locker: u64) -> Option<Token> {
+        self.table.held_by(Locker::session(locker)).next()?.token
     }
 }
 
@@ -117,7 +117,7 @@ fn release_grants_exactly_the_requests_that_it_unblocks() {
 fn waiter_learns_of_its_grant_from_an_event_and_from_its_stored_reply() {
     let mut locks = Locks::after(&[(1, "k", X), (2, "k", X)]);
     locks.release(1, "k");
-    let grants: Vec<_> = locks.table.held_by(Owner::session(2)).collect();
+    let grants: Vec<_> = locks.table.held_by(Locker::session(2)).collect();
     assert_eq!(locks.events, [LockEvent::Granted(request_id(2, 2), grants.clone())]);
     assert_eq!(locks.apply(acquire(2, 2, exclusive("k"))), Reply::Granted(grants));
 }
@@ -132,9 +132,9 @@ fn cancellation_grants_the_requests_that_it_unblocks() {
 #[test]
 fn cancellation_undoes_a_grant() {
     let mut locks = Locks::after(&[(1, "k", X), (2, "k", X)]);
-    for (owner, expected) in [(1, "2 holds X"), (2, "free")] {
-        locks.cancel(owner, owner);
-        assert_eq!(locks.show("k"), expected, "the owner's `claims` say what to undo");
+    for (locker, expected) in [(1, "2 holds X"), (2, "free")] {
+        locks.cancel(locker, locker);
+        assert_eq!(locks.show("k"), expected, "the locker's `claims` say what to undo");
     }
 }
 
@@ -175,7 +175,7 @@ fn only_a_new_or_stronger_hold_gets_a_new_token_and_mode() {
 }
 
 #[test]
-fn older_owner_wins_under_wound_wait_and_wait_die() {
+fn older_locker_wins_under_wound_wait_and_wait_die() {
     for (policy, holder, requester, expected) in [
         (Policy::WoundWait, 1, 2, "1 holds X, 2 awaits X"),
         (Policy::WoundWait, 2, 1, "1 holds X"),
@@ -188,12 +188,12 @@ fn older_owner_wins_under_wound_wait_and_wait_die() {
 }
 
 #[test]
-fn two_paths_to_one_owner_are_no_deadlock() {
+fn two_paths_to_one_locker_are_no_deadlock() {
     let mut locks = Locks::after(&[(1, "k", X), (2, "k", S), (3, "k", S), (4, "k", X)]);
     assert_eq!(locks.break_deadlocks(4), [0; 0], "the victims");
 }
 
-/// Owner 1 waits behind the request of 3, which waits for 2, which waits for 1.
+/// Locker 1 waits behind the request of 3, which waits for 2, which waits for 1.
 #[test]
 fn youngest_member_of_a_cycle_is_its_victim() {
     for start in 1..=3 {
@@ -206,7 +206,7 @@ fn youngest_member_of_a_cycle_is_its_victim() {
 fn victim_loses_its_locks_only_if_it_is_a_transaction() {
     let requests = [(1, "a", X), (2, "b", X), (1, "b", X), (2, "a", X)];
     for (options, expected) in
-        [(SESSION, "2 holds X, 1 awaits X"), (OwnerOptions::TRANSACTION, "1 holds X")]
+        [(SESSION, "2 holds X, 1 awaits X"), (LockerOptions::TRANSACTION, "1 holds X")]
     {
         let mut locks = Locks::new(Policy::Detect, options, &requests);
         locks.break_deadlocks(2);
@@ -218,7 +218,7 @@ fn victim_loses_its_locks_only_if_it_is_a_transaction() {
 fn search_from_outside_a_cycle_ends_and_spares_its_start() {
     let mut locks =
         Locks::after(&[(1, "a", X), (2, "b", X), (1, "b", S), (2, "a", S), (3, "a", S)]);
-    assert!(!locks.break_deadlocks(3).contains(&3), "nobody waits for owner 3");
+    assert!(!locks.break_deadlocks(3).contains(&3), "nobody waits for locker 3");
 }
 
 #[test]

@@ -1,14 +1,14 @@
 //! Runs the golden scripts in `tests/scripts`: commands for a lock table with their expected
 //! output.
 //!
-//! Owner `2` is a session, `2.1` is transaction 1 of client 2, and `2#6` is request 6 of owner 2.
+//! Locker `2` is a session, `2.1` is transaction 1 of client 2, and `2#6` is request 6 of locker 2.
 
 use std::{error::Error, time::Duration};
 
 use goldenscript::{Command as Line, Context, Runner};
 use lockmgr::{
-    Acquire, CancelReason, Command, LockRequestId, LockSpec, Owner, OwnerOptions, Policy, Release,
-    SeqNum, StartTimestamp, Table, Token, WaitPolicy, limits::MAX_DURATION,
+    Acquire, CancelReason, Command, LockRequestId, LockSpec, Locker, LockerOptions, Policy,
+    Release, SeqNum, StartTimestamp, Table, Token, WaitPolicy, limits::MAX_DURATION,
 };
 use protocol::Time;
 
@@ -23,7 +23,7 @@ fn golden_scripts_match() {
 struct Script {
     table: Table,
     now: Time,
-    /// The sequence number for lines without `seq=`. One counter serves all owners.
+    /// The sequence number for lines without `seq=`. One counter serves all lockers.
     last_seq: u64,
 }
 
@@ -36,7 +36,7 @@ impl Script {
             let lease = number("lease")?.map_or(MAX_DURATION, Duration::from_secs);
             let lock_delay = Duration::from_secs(number("delay")?.unwrap_or(0));
             return Ok(Command::Open {
-                options: OwnerOptions { lock_delay, ..OwnerOptions::session(lease) },
+                options: LockerOptions { lock_delay, ..LockerOptions::session(lease) },
                 nonce: 0,
             });
         }
@@ -48,16 +48,16 @@ impl Script {
             self.last_seq += 1;
         }
 
-        let owner = args.next_pos().ok_or("missing owner")?;
-        let (client, transaction) = owner.split_once('.').unwrap_or((owner, "0"));
-        let owner = Owner { client: client.parse()?, nonce: 0, number: transaction.parse()? };
-        let request_id = LockRequestId { owner, seq: SeqNum(seq.unwrap_or(self.last_seq)) };
+        let locker = args.next_pos().ok_or("missing locker")?;
+        let (client, transaction) = locker.split_once('.').unwrap_or((locker, "0"));
+        let locker = Locker { client: client.parse()?, nonce: 0, number: transaction.parse()? };
+        let request_id = LockRequestId { locker, seq: SeqNum(seq.unwrap_or(self.last_seq)) };
 
         let command = match &*line.name {
             "register" => {
                 let start_ts =
                     StartTimestamp(args.next_pos().ok_or("missing start timestamp")?.parse()?);
-                Command::Register { owner, start_ts, options: OwnerOptions::TRANSACTION }
+                Command::Register { locker, start_ts, options: LockerOptions::TRANSACTION }
             }
             "acquire" => {
                 let wait_policy =
@@ -73,8 +73,8 @@ impl Script {
                 Command::Release(Release { request_id, name, token: token.map(Token) })
             }
             "cancel" => Command::Cancel { request_id, reason: CancelReason::Requested },
-            "prepare" => Command::Prepare(owner),
-            "close" => Command::Close(owner),
+            "prepare" => Command::Prepare(locker),
+            "close" => Command::Close(locker),
             other => return Err(format!("unknown command {other}").into()),
         };
         args.reject_next()?;

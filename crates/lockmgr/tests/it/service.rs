@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::join_all;
 use layer_suites::{Parts, Service, TestCluster};
 use lockmgr::{
-    Command, Connections, Error, LockLoss, LockStateMachine, Name, Owner, OwnerOptions, Policy,
+    Command, Connections, Error, LockLoss, LockStateMachine, Locker, LockerOptions, Name, Policy,
     Refusal, Session, StartTimestamp, Token, internals::LogEntry, limits::MAX_DURATION,
 };
 use paxosrsm::{
@@ -48,22 +48,24 @@ impl LockService {
         Connections::new(self.network(label), self.addrs(), 0)
     }
 
-    async fn session(&self, label: &str, options: OwnerOptions) -> Session {
+    async fn session(&self, label: &str, options: LockerOptions) -> Session {
         Session::open(self.connect(label), options, WAIT, 0).await.expect("a session")
     }
 
     /// Opens a session that holds the lock `name`. The session's network label is also `name`.
     async fn holder(&self, name: &str) -> Session {
-        let session = self.session(name, OwnerOptions::session(LEASE)).await;
+        let session = self.session(name, LockerOptions::session(LEASE)).await;
         session.try_acquire(exclusive(name)).await.expect("a free lock");
         session
     }
 
     /// Returns the holders and waiters of a lock.
-    async fn owners(&self, name: &str) -> Vec<Owner> {
+    async fn lockers(&self, name: &str) -> Vec<Locker> {
         let lock = self.connect("observer").inspect(name.into(), WAIT).await.expect("a reply");
-        let holders = lock.iter().flat_map(|lock| &lock.holders).map(|holder| holder.owner);
-        holders.chain(lock.iter().flat_map(|lock| &lock.queue).map(|waiter| waiter.owner)).collect()
+        let holders = lock.iter().flat_map(|lock| &lock.holders).map(|holder| holder.locker);
+        holders
+            .chain(lock.iter().flat_map(|lock| &lock.queue).map(|waiter| waiter.locker))
+            .collect()
     }
 
     /// Separates the replicas from each other, but not from their clients.
@@ -108,7 +110,7 @@ async fn waiting_logs_nothing_and_release_wakes_waiter() {
     assert_eq!((a.token(&"a".into()), b.token(&"a".into())), (None, Some(Token(3))));
     assert_eq!(a.acquire(exclusive("a"), SECOND).await, Err(Refusal::TimedOut.into()));
     b.close().await.expect("the session closes");
-    assert_eq!(cluster.owners("a").await, []);
+    assert_eq!(cluster.lockers("a").await, []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,7 +122,7 @@ async fn holders_and_waiters_survive_failover() {
         sleep(SECOND).await;
         cluster.faults.isolate(&cluster.leader().await.me.to_string());
         sleep(2 * LEASE).await;
-        assert_eq!(cluster.owners("a").await, [a.owner(), b.owner()]);
+        assert_eq!(cluster.lockers("a").await, [a.locker(), b.locker()]);
         assert_eq!(a.loss(), None);
         a.release("a".into(), Some(Token(1))).await.expect("the lock is still held");
     });
@@ -148,7 +150,7 @@ async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
     let cluster = LockService::start(Policy::Detect).await;
     let b = cluster.holder("b").await;
     let a = cluster
-        .session("a", OwnerOptions { lock_delay: 5 * SECOND, ..OwnerOptions::session(LEASE) })
+        .session("a", LockerOptions { lock_delay: 5 * SECOND, ..LockerOptions::session(LEASE) })
         .await;
     let started = Instant::now();
     a.try_acquire(exclusive("a")).await.expect("a free lock");
@@ -159,7 +161,7 @@ async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
     assert_eq!(started.elapsed().as_secs(), LEASE.as_secs() + 5);
     cluster.faults.clear();
     assert_eq!(a.wait_for_confirmed_loss().await, LockLoss::Expired);
-    assert_eq!(a.release("a".into(), None).await, Err(Refusal::UnknownOwner(a.owner()).into()));
+    assert_eq!(a.release("a".into(), None).await, Err(Refusal::UnknownLocker(a.locker()).into()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -200,7 +202,7 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
     let mut b = cluster.holder("b").await;
     assert!(timeout(SECOND, b.acquire(exclusive("a"), WAIT)).await.is_err());
     sleep(SECOND).await;
-    assert_eq!(cluster.owners("a").await, [a.owner()]);
+    assert_eq!(cluster.lockers("a").await, [a.locker()]);
 
     // The acquire and the release below are both applied, but their replies arrive too late.
     b.timeout = SECOND / 4;
@@ -212,14 +214,17 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
         Err(Error::OutcomeUnknown)
     );
     sleep(LEASE).await;
-    assert_eq!((cluster.owners("b").await, cluster.owners("c").await), (vec![b.owner()], vec![]));
+    assert_eq!(
+        (cluster.lockers("b").await, cluster.lockers("c").await),
+        (vec![b.locker()], vec![])
+    );
     assert_eq!(b.release("b".into(), None).await, Err(Error::OutcomeUnknown));
     b.timeout = WAIT;
     let grants = b.try_acquire(exclusive("b")).await.expect("the lock was released");
     assert!(grants[0].token > Some(Token(3)), "the undone grant had token 3");
     simulator::assert_choice(grants[0].token == Some(Token(4)), "no token is skipped");
     sleep(LEASE).await;
-    assert_eq!(cluster.owners("b").await, [b.owner()]);
+    assert_eq!(cluster.lockers("b").await, [b.locker()]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,7 +245,7 @@ async fn failed_requests_are_cleaned_up_after_outage() {
     assert_eq!(a.release("a".into(), None).await, Err(Error::OutcomeUnknown));
     cluster.faults.clear();
     sleep(LEASE).await;
-    assert_eq!((cluster.owners("a").await, cluster.owners("c").await), (vec![], vec![]));
+    assert_eq!((cluster.lockers("a").await, cluster.lockers("c").await), (vec![], vec![]));
     assert_eq!((a.loss(), b.token(&"b".into())), (None, Some(Token(2))));
 }
 
@@ -256,7 +261,7 @@ async fn client_cancels_wait_prolonged_by_failover() {
         cluster.faults.isolate(&cluster.leader().await.me.to_string());
     });
     assert_eq!(waited, Ok(Err(Refusal::TimedOut.into())));
-    assert_eq!(cluster.owners("a").await, [a.owner()]);
+    assert_eq!(cluster.lockers("a").await, [a.locker()]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -270,7 +275,7 @@ async fn dropped_release_completes_and_dropped_session_expires() {
     drop(b);
     cluster.faults.clear();
     sleep(2 * LEASE).await;
-    assert_eq!((cluster.owners("a").await, cluster.owners("b").await), (vec![], vec![]));
+    assert_eq!((cluster.lockers("a").await, cluster.lockers("b").await), (vec![], vec![]));
     assert_eq!(a.loss(), None);
 }
 
@@ -312,7 +317,10 @@ async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
     let applied = cluster.leader().await.applied;
     sleep(2 * LEASE).await;
     assert_eq!(cluster.leader().await.applied, applied, "the cancellation is still being repeated");
-    assert_eq!((cluster.owners("a").await, cluster.owners("b").await), (vec![a.owner()], vec![]));
+    assert_eq!(
+        (cluster.lockers("a").await, cluster.lockers("b").await),
+        (vec![a.locker()], vec![])
+    );
 }
 
 /// The holder's requests stop arriving while a slow reply may still be on its way.
@@ -343,7 +351,7 @@ async fn waiting_session_learns_of_wound_immediately() {
         sleep(SECOND).await;
         older.acquire(exclusive("b"), WAIT).await.expect("a grant")
     });
-    assert_eq!(waited, Err(Refusal::Wounded { name: "b".into(), by: older.owner() }.into()));
+    assert_eq!(waited, Err(Refusal::Wounded { name: "b".into(), by: older.locker() }.into()));
     assert_eq!(younger.loss(), Some(LockLoss::Revoked("b".into())));
     older.close().await.expect("the session closes");
     younger.try_acquire(exclusive("b")).await.expect("a free lock");
@@ -355,14 +363,15 @@ async fn waiting_session_learns_of_wound_immediately() {
 async fn hundreds_of_waiters_share_one_connection() {
     let cluster = LockService::start(Policy::Detect).await;
     let connections = cluster.connect("all");
-    let open = |_| Session::open(connections.clone(), OwnerOptions::session(MAX_DURATION), WAIT, 0);
+    let open =
+        |_| Session::open(connections.clone(), LockerOptions::session(MAX_DURATION), WAIT, 0);
     let sessions: Vec<_> = join_all((0..300).map(open)).await.into_iter().flatten().collect();
     let a = cluster.holder("a").await;
     let b = &sessions[0];
     b.try_acquire(exclusive("b")).await.expect("a free lock");
     tokio::select! {
         _ = join_all(sessions[2..].iter().map(|session| session.acquire(exclusive("a"), WAIT))) => {
-            panic!("{} holds the lock", a.owner());
+            panic!("{} holds the lock", a.locker());
         }
         () = async {
             sleep(SECOND / 5).await;
@@ -378,14 +387,14 @@ async fn hundreds_of_waiters_share_one_connection() {
 
 #[test]
 fn clients_cannot_submit_leader_entries_or_invalid_commands() {
-    let owner = Owner::session(1);
-    let options = OwnerOptions::TRANSACTION;
+    let locker = Locker::session(1);
+    let options = LockerOptions::TRANSACTION;
     let commands = [
         Command::Open { options, nonce: 0 },
-        Command::Register { owner, start_ts: StartTimestamp(0), options },
-        Command::Prepare(owner),
-        Command::Expire(vec![owner]),
-        Command::EndLockDelay(owner),
+        Command::Register { locker, start_ts: StartTimestamp(0), options },
+        Command::Prepare(locker),
+        Command::Expire(vec![locker]),
+        Command::EndLockDelay(locker),
         acquire(1, 1, Vec::new()),
     ];
     let leader_entries =
@@ -431,7 +440,8 @@ async fn compete(seed: u64) -> u64 {
 
     let client = async |label| {
         while Instant::now() < end {
-            let session = Arc::new(cluster.session(label, OwnerOptions::session(2 * SECOND)).await);
+            let session =
+                Arc::new(cluster.session(label, LockerOptions::session(2 * SECOND)).await);
             sessions.borrow_mut().push(Arc::downgrade(&session));
             assert!(sessions.borrow().len() < 1000, "every request fails at once");
             while Instant::now() < end && session.acquire(exclusive("k"), WAIT).await.is_ok() {

@@ -11,7 +11,7 @@ use datastore::{
     Entry, Expect, Expiry, KeyRange, Scan, Version, Watch, WatchError, watch::Position,
 };
 use futures_util::future::select_ok;
-use lockmgr::{OwnerOptions, Session};
+use lockmgr::{LockerOptions, Session};
 use net::{Addr, Network, TcpNetwork, random_nonce};
 use protocol::ClusterId;
 use shardkv::{GroupQuery, Query};
@@ -259,7 +259,7 @@ impl Client {
     /// Opens a session of the lock service. It renews itself, and its locks are released `lease` after
     /// this program has died.
     pub async fn lock_session(&self, lease: Duration) -> Result<Session, Error> {
-        let options = OwnerOptions::session(lease);
+        let options = LockerOptions::session(lease);
         let timeout = self.transactions.timeout;
         Ok(Session::open(self.locks.clone(), options, timeout, random_nonce()).await?)
     }

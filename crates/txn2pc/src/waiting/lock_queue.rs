@@ -22,7 +22,7 @@ use std::{collections::VecDeque, mem, time::Duration};
 use bytes::Bytes;
 use lockmgr::{
     Acquire, CancelReason, Command as LockCommand, Discipline, LockEvent, LockMode, LockRequestId,
-    LockSpec, Name, Owner, OwnerOptions, Policy, Priority, Refusal, Reply, StartTimestamp, Table,
+    LockSpec, Locker, LockerOptions, Name, Policy, Priority, Refusal, Reply, StartTimestamp, Table,
     TableLimit, WaitPolicy,
 };
 use paxosrsm::scheduler::{Action, Pending};
@@ -83,12 +83,12 @@ struct Queued {
 /// The leader's copy of the locks, and the requests that wait for them.
 #[derive(Debug)]
 pub(super) struct LockQueue {
-    /// Decides who holds and who awaits each lock. It knows a request only by its owner and number.
+    /// Decides who holds and who awaits each lock. It knows a request only by its locker and number.
     table: Table,
     /// The grants and refusals of the table that `next_granted` has yet to handle.
     events: VecDeque<LockEvent>,
     /// At most one request of each transaction.
-    waiters: Map<Owner, Queued>,
+    waiters: Map<Locker, Queued>,
     /// The total [size](Waiter::size) of `waiters`.
     bytes: usize,
     /// The number of the latest request for locks.
@@ -104,11 +104,11 @@ impl LockQueue {
     /// because the state machine still detects a conflict.
     pub(super) fn enter(&mut self, cx: &mut Context<'_>, mut waiter: Waiter) -> Option<Waiter> {
         let id = waiter.id;
-        let owner = lock_owner(waiter.id);
+        let locker = locker_of(waiter.id);
         merge_locks(&mut waiter.locks);
 
         // The table takes only one request of each transaction, so an earlier one must be dealt with.
-        if let Some(Queued { seq, waiter: earlier }) = self.waiters.get(&owner) {
+        if let Some(Queued { seq, waiter: earlier }) = self.waiters.get(&locker) {
             let is_same_kind = mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind);
             if is_same_kind && earlier.locks != waiter.locks {
                 // This is another part of the transaction, sent while its shards were in different
@@ -122,7 +122,7 @@ impl LockQueue {
                 return None;
             }
             // The client has given up on its earlier request, and gone on to the next one.
-            self.cancel(cx, LockRequestId { owner, seq: *seq });
+            self.cancel(cx, LockRequestId { locker, seq: *seq });
         }
 
         let mut reply = self.acquire(cx, id, waiter.start.timestamp, &waiter.locks);
@@ -137,7 +137,7 @@ impl LockQueue {
             // The table has no event for a grant at once. This event lets the request leave through
             // `next_granted`, like a request that has waited.
             Reply::Granted(grants) => {
-                self.events.push_front(LockEvent::Granted(LockRequestId { owner, seq }, grants));
+                self.events.push_front(LockEvent::Granted(LockRequestId { locker, seq }, grants));
             }
             Reply::Waiting if self.bytes + waiter.size() <= MAX_QUEUED_BYTES => {}
             // The queue is full. The release makes the table refuse the request.
@@ -150,7 +150,7 @@ impl LockQueue {
         }
 
         self.bytes += waiter.size();
-        self.waiters.insert(owner, Queued { seq, waiter });
+        self.waiters.insert(locker, Queued { seq, waiter });
         None
     }
 
@@ -200,7 +200,7 @@ impl LockQueue {
             }
             // From now on the locks have no lease, and no older request can take them away.
             Kind::Prepare(_) => {
-                let reply = self.apply(cx, LockCommand::Prepare(lock_owner(waiter.id)));
+                let reply = self.apply(cx, LockCommand::Prepare(locker_of(waiter.id)));
                 // An older request of this same step may have taken the locks already.
                 !matches!(reply, Reply::Refused(Refusal::Wounded { .. }))
             }
@@ -211,7 +211,7 @@ impl LockQueue {
 
     /// Releases all locks of a transaction. If one of its requests is waiting, that request is rejected.
     pub(super) fn release(&mut self, cx: &Context<'_>, id: TxnId) {
-        self.apply(cx, LockCommand::Close(lock_owner(id)));
+        self.apply(cx, LockCommand::Close(locker_of(id)));
     }
 
     /// Ends the waits that have lasted for [`QUEUE_TIMEOUT`], and the leases that are over.
@@ -231,11 +231,11 @@ impl LockQueue {
     }
 
     pub(super) fn is_waiting(&self, id: TxnId) -> bool {
-        self.waiters.contains_key(&lock_owner(id))
+        self.waiters.contains_key(&locker_of(id))
     }
 
     pub(super) fn has_locks(&self, id: TxnId) -> bool {
-        self.table.held_by(lock_owner(id)).next().is_some()
+        self.table.held_by(locker_of(id)).next().is_some()
     }
 
     /// Returns the priority of the oldest request that waits for a lock of transaction `id`.
@@ -244,13 +244,13 @@ impl LockQueue {
         if self.waiters.is_empty() {
             return None;
         }
-        self.table.state().oldest_waiter_behind(lock_owner(id))
+        self.table.state().oldest_waiter_behind(locker_of(id))
     }
 
     /// Returns each waiting request, with the holders of the locks for which it waits.
-    pub(super) fn waiters(&self) -> impl Iterator<Item = (TxnId, Vec<Owner>)> {
-        self.waiters.iter().map(|(&owner, Queued { seq, waiter })| {
-            let edges = self.table.state().edges_of(LockRequestId { owner, seq: *seq });
+    pub(super) fn waiters(&self) -> impl Iterator<Item = (TxnId, Vec<Locker>)> {
+        self.waiters.iter().map(|(&locker, Queued { seq, waiter })| {
+            let edges = self.table.state().edges_of(LockRequestId { locker, seq: *seq });
             let holders = edges.iter().filter(|edge| edge.is_holder).map(|edge| edge.blocker);
             (waiter.id, holders.collect())
         })
@@ -271,7 +271,7 @@ impl LockQueue {
     ) {
         merge_locks(&mut locks);
         if let Reply::Granted(_) = self.acquire(cx, id, start, &locks) {
-            self.apply(cx, LockCommand::Prepare(lock_owner(id)));
+            self.apply(cx, LockCommand::Prepare(locker_of(id)));
         } else {
             // No entry of `waiters` stands for this request, so it must not stay in the table.
             self.release(cx, id);
@@ -311,16 +311,16 @@ impl LockQueue {
         }
 
         // The lease frees the locks of a client that vanishes between its locking reads and its commit.
-        let owner = lock_owner(id);
-        let options = OwnerOptions {
+        let locker = locker_of(id);
+        let options = LockerOptions {
             discipline: Discipline::TwoPhase,
             lease: Some(LOCK_LEASE),
             lock_delay: Duration::ZERO,
         };
-        self.apply(cx, LockCommand::Register { owner, start_ts, options });
+        self.apply(cx, LockCommand::Register { locker, start_ts, options });
 
         let acquire = Acquire {
-            request_id: LockRequestId { owner, seq: self.last_seq },
+            request_id: LockRequestId { locker, seq: self.last_seq },
             specs: locks.to_vec(),
             wait_policy: WaitPolicy::Timeout(QUEUE_TIMEOUT),
         };
@@ -336,11 +336,11 @@ impl LockQueue {
     }
 
     /// Removes a request, unless it is gone or a later request of its transaction has replaced it.
-    fn remove(&mut self, LockRequestId { owner, seq }: LockRequestId) -> Option<Waiter> {
-        if self.waiters.get(&owner)?.seq != seq {
+    fn remove(&mut self, LockRequestId { locker, seq }: LockRequestId) -> Option<Waiter> {
+        if self.waiters.get(&locker)?.seq != seq {
             return None;
         }
-        let waiter = self.waiters.swap_remove(&owner)?.waiter;
+        let waiter = self.waiters.swap_remove(&locker)?.waiter;
         self.bytes -= waiter.size();
         Some(waiter)
     }
@@ -389,8 +389,8 @@ impl Waiter {
 }
 
 /// Returns the name under which the table knows a transaction.
-pub(super) fn lock_owner(id: TxnId) -> Owner {
-    Owner { client: id.client.number, nonce: id.client.nonce, number: id.seq.0 }
+pub(super) fn locker_of(id: TxnId) -> Locker {
+    Locker { client: id.client.number, nonce: id.client.nonce, number: id.seq.0 }
 }
 
 /// Returns the lock for one access to a key: exclusive for a write, and shared for a read.

@@ -34,7 +34,7 @@ use paxosrsm::{
 use protocol::{Rng, Time};
 use shardkv::{ShardId, layer::Map};
 
-use super::{Context, lock_queue::lock_owner, production::timestamps};
+use super::{Context, lock_queue::locker_of, production::timestamps};
 use crate::{command::StuckTxn, txn::TxnId};
 
 /// The time from a prepare to its first check. Most transactions are decided before that.
@@ -85,7 +85,7 @@ impl StuckDetector {
         let txn = &mut self.tracked[&id];
 
         // Wound-wait. The older transaction has the lower `Priority`, and the id breaks a tie.
-        let priority = Priority { start_ts: txn.start, owner: lock_owner(id) };
+        let priority = Priority { start_ts: txn.start, locker: locker_of(id) };
         let blocks_older = waiter.is_some_and(|waiter| waiter < priority);
 
         // A transaction for which clients wait gets less time, and is checked more often.

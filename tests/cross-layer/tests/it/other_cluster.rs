@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use layer_suites::{Layer, Parts, Service, TestCluster};
-use lockmgr::{OwnerOptions, Policy, Session};
+use lockmgr::{LockerOptions, Policy, Session};
 use net::{
     Addr, Identity, MemoryNetwork,
     handshake::{INFO_SERVICE, fetch_info},
@@ -30,7 +30,7 @@ async fn lock_client_uses_only_its_cluster() {
         let network = cluster.network("client");
         let addrs = cluster.addrs();
         let connections = lockmgr::Connections::with_identity(network, identity, addrs, 1);
-        Session::open(connections, OwnerOptions::session(WAIT), WAIT, 1).await.is_ok()
+        Session::open(connections, LockerOptions::session(WAIT), WAIT, 1).await.is_ok()
     };
     check(&cluster, &cluster.addrs()[&NodeId(1)], opens_session).await;
 }

@@ -6,7 +6,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use futures_util::FutureExt;
 use lockmgr::{
-    Connections, Error, LockMode, LockSpec, LockView, OwnerOptions, Session, TableView, Token,
+    Connections, Error, LockMode, LockSpec, LockView, LockerOptions, Session, TableView, Token,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -122,12 +122,12 @@ fn lock_rows(lock: &LockView) -> Vec<Vec<String>> {
     let name = output::escape_cell(&lock.name.0);
     let holders = lock.holders.iter().map(|holder| {
         let state = if holder.is_expired { "expired" } else { "holds" };
-        row![name, holder.owner, state, holder.mode, holder.token.map_or(0, |token| token.0), "-"]
+        row![name, holder.locker, state, holder.mode, holder.token.map_or(0, |token| token.0), "-"]
     });
     let queue = lock.queue.iter().map(|waiter| {
         row![
             name,
-            waiter.owner,
+            waiter.locker,
             "waits",
             waiter.mode,
             "-",
@@ -140,7 +140,7 @@ fn lock_rows(lock: &LockView) -> Vec<Vec<String>> {
 fn lock_to_json(lock: &LockView) -> Value {
     let holders = lock.holders.iter().map(|holder| {
         json!({
-            "session": holder.owner.to_string(),
+            "session": holder.locker.to_string(),
             "mode": holder.mode,
             "expired": holder.is_expired,
             "token": holder.token.map(|token| token.0.to_string()),
@@ -148,7 +148,7 @@ fn lock_to_json(lock: &LockView) -> Value {
     });
     let queue = lock.queue.iter().map(|waiter| {
         let blockers: Value = waiter.blockers.iter().map(ToString::to_string).collect();
-        json!({"session": waiter.owner.to_string(), "mode": waiter.mode, "blocked_by": blockers})
+        json!({"session": waiter.locker.to_string(), "mode": waiter.mode, "blocked_by": blockers})
     });
     json!({
         "name": output::lossy_text(&lock.name.0),
@@ -191,7 +191,7 @@ async fn run_with(flags: &WithFlags, format: Format) -> Result<(), Failure> {
     // Without handlers, a signal would leave the lock requested until its lease expires.
     let mut signals = Signals::new()?;
     let options =
-        OwnerOptions { lock_delay: flags.lock_delay, ..OwnerOptions::session(flags.lease) };
+        LockerOptions { lock_delay: flags.lock_delay, ..LockerOptions::session(flags.lease) };
     let seed = std::process::id().into();
     let open = Session::open(connections, options, flags.client.timeout, seed);
     let session = interruptible(signals.next(), open).await?;
@@ -264,7 +264,7 @@ async fn run_locked(
 
     let variables = [
         ("SYNOD_LOCK_NAME", name.to_owned()),
-        ("SYNOD_LOCK_SESSION", session.owner().to_string()),
+        ("SYNOD_LOCK_SESSION", session.locker().to_string()),
         ("SYNOD_LOCK_TOKEN", token.0.to_string()),
     ];
     let mut command = SupervisedCommand::start(&flags.command, &variables)

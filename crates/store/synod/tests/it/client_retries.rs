@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use layer_suites::{Layer, Parts, Service, TestCluster};
-use lockmgr::{LockMode, LockSpec, OwnerOptions, Policy, Session};
+use lockmgr::{LockMode, LockSpec, LockerOptions, Policy, Session};
 use net::{FaultInjector, MemoryNetwork, Network};
 use synod::{CliError, Exit};
 use tokio::time::{Instant, sleep};
@@ -92,7 +92,7 @@ impl Store {
             Kind::Txn => Client::Txn(sharded()),
             Kind::Lock => {
                 let service = lockmgr::Connections::new(network(), addrs(), 0);
-                let options = OwnerOptions::session(lockmgr::limits::MAX_DURATION);
+                let options = LockerOptions::session(lockmgr::limits::MAX_DURATION);
                 let session = Session::open(service.clone(), options, Duration::MAX, seed);
                 let mut session = session.await.unwrap();
                 session.timeout = timeout;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use lockmgr::{Connections, LockMode, LockSpec, OwnerOptions, Session};
+use lockmgr::{Connections, LockMode, LockSpec, LockerOptions, Session};
 use net::TcpNetwork;
 use process_cluster::Topology;
 use rustix::process::Signal;
@@ -147,7 +147,7 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
     let connections = &connections;
     let client = |seed: u64| async move {
         let session =
-            Session::open(connections.clone(), OwnerOptions::session(TIMEOUT), TIMEOUT, seed);
+            Session::open(connections.clone(), LockerOptions::session(TIMEOUT), TIMEOUT, seed);
         let session = session.await.expect("a session");
         let name = format!("k{}", seed % 8);
         let latest_token = &latest_tokens[seed as usize % 8];

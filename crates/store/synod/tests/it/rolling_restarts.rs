@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use lockmgr::{LockMode, LockSpec, OwnerOptions, Session};
+use lockmgr::{LockMode, LockSpec, LockerOptions, Session};
 use net::TcpNetwork;
 use process_cluster::{NodeAddrs, Topology};
 use protocol::NodeId;
@@ -61,7 +61,7 @@ async fn write_and_read(load: &Load, NodeAddrs(nodes): NodeAddrs, seed: u64) {
 /// Holds one lock throughout, and competes with another client for a second one.
 async fn use_locks(load: &Load, NodeAddrs(nodes): NodeAddrs, seed: u64) {
     let connections = lockmgr::Connections::new(Arc::new(TcpNetwork), nodes, seed);
-    let options = OwnerOptions::session(Duration::from_secs(10));
+    let options = LockerOptions::session(Duration::from_secs(10));
     let session = Session::open(connections, options, TIMEOUT, seed).await.unwrap();
     let [own, shared] = [format!("own {seed}"), format!("shared {}", seed / 2)]
         .map(|name| LockSpec::new(name.as_str(), LockMode::X));

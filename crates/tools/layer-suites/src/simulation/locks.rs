@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use history_checker::{Completion, Invocation, ReturnValue};
 use lockmgr::{
-    Acquire, Command, LockMode, LockRequestId, LockSpec, LockStateMachine, Name, Owner,
-    OwnerOptions, Refusal, Release, SeqNum, WaitPolicy,
+    Acquire, Command, LockMode, LockRequestId, LockSpec, LockStateMachine, Locker, LockerOptions,
+    Name, Refusal, Release, SeqNum, WaitPolicy,
     internals::{LockServiceReply, LogEntry, Query},
 };
 use paxos::core::Paxos;
@@ -61,7 +61,7 @@ impl LockService {
     pub fn add_client(&mut self) -> usize {
         let clerk =
             paxosrsm::clerk::Clerk::new(self.params.nodes(), self.clients.rng.next_u64(), 0);
-        let session = Session { clerk, owner: None, seq: SeqNum(0), lease: self.params.lease };
+        let session = Session { clerk, locker: None, seq: SeqNum(0), lease: self.params.lease };
         self.clients.add(Box::new(session))
     }
 }
@@ -164,7 +164,7 @@ impl SystemUnderTest for LockService {
         };
         for lock in machine.state().view().locks {
             let holders: Vec<_> =
-                lock.holders.iter().map(|holder| (holder.owner, holder.mode)).collect();
+                lock.holders.iter().map(|holder| (holder.locker, holder.mode)).collect();
             if holders.len() > 1 && holders.iter().any(|(_, mode)| *mode == LockMode::X) {
                 return Err(format!("mutual exclusion: {} is held by {holders:?}", lock.name));
             }
@@ -182,7 +182,7 @@ impl SystemUnderTest for LockService {
 struct Session {
     clerk: paxosrsm::clerk::Clerk,
     /// `None` until the session is open, and after it has expired.
-    owner: Option<Owner>,
+    locker: Option<Locker>,
     seq: SeqNum,
     lease: Duration,
 }
@@ -190,16 +190,16 @@ struct Session {
 impl Session {
     /// Begins the request for `action`, or opens the session if that must come first.
     fn request(&mut self, action: &Invocation) -> Attempt {
-        let Some(owner) = self.owner else {
+        let Some(locker) = self.locker else {
             return self
-                .submit(Command::Open { options: OwnerOptions::session(self.lease), nonce: 0 });
+                .submit(Command::Open { options: LockerOptions::session(self.lease), nonce: 0 });
         };
         if let Invocation::Get { .. } = action {
-            return self.clerk.query(Query::Renew(owner).to_bytes());
+            return self.clerk.query(Query::Renew(locker).to_bytes());
         }
 
         self.seq.0 += 1;
-        let request_id = LockRequestId { owner, seq: self.seq };
+        let request_id = LockRequestId { locker, seq: self.seq };
         let name = Name(lock_name(action).to_vec().into());
         let command = match mode_of(action) {
             Some(mode) => Command::Acquire(Acquire {
@@ -262,22 +262,22 @@ impl Clerk<Node> for Session {
 
         let done = Completion::Ok(ReturnValue::Done);
         let LockServiceReply::Outcome(reply) = reply else { return Step::End((done, None)) };
-        match (reply, self.owner) {
-            (lockmgr::Reply::Opened(owner), _) => {
-                self.owner = Some(owner);
+        match (reply, self.locker) {
+            (lockmgr::Reply::Opened(locker), _) => {
+                self.locker = Some(locker);
                 send(self.request(action))
             }
-            (lockmgr::Reply::Waiting, Some(owner)) => {
+            (lockmgr::Reply::Waiting, Some(locker)) => {
                 probes.hit("waited for a lock");
-                let query = Query::AwaitOutcome(LockRequestId { owner, seq: self.seq });
+                let query = Query::AwaitOutcome(LockRequestId { locker, seq: self.seq });
                 send(self.clerk.query(query.to_bytes()))
             }
             (lockmgr::Reply::Refused(refusal), _) => {
                 match refusal {
                     Refusal::Deadlock(_) => probes.hit("deadlock broken"),
-                    Refusal::UnknownOwner(_) => {
+                    Refusal::UnknownLocker(_) => {
                         probes.hit("lease expired");
-                        self.owner = None;
+                        self.locker = None;
                     }
                     _ => {}
                 }

@@ -5,7 +5,7 @@
 use crate::{
     command::{OldestTxn, PreparedTxn, QueryResult},
     txn::TxnId,
-    waiting::{Context, TxnScheduler, lock_queue::lock_owner},
+    waiting::{Context, TxnScheduler, lock_queue::locker_of},
 };
 
 /// The maximum number of queued requests in a report. The same limit applies to blocked reads.
@@ -26,11 +26,11 @@ impl TxnScheduler {
         let mut waiters: Vec<_> = self.queue.waiters().take(MAX_LISTED_WAITERS).collect();
         // A read is listed without an id, and waits for one transaction at a time.
         for blocker in self.reads.blockers().take(MAX_LISTED_WAITERS) {
-            waiters.push((TxnId::NONE, vec![lock_owner(blocker)]));
+            waiters.push((TxnId::NONE, vec![locker_of(blocker)]));
         }
 
         for txn in txns {
-            let holder = lock_owner(txn.id);
+            let holder = locker_of(txn.id);
             let behind = waiters.iter().filter(|(_, holders)| holders.contains(&holder));
             txn.waiters = behind.map(|(waiter, _)| *waiter).collect();
         }

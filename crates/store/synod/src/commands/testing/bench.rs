@@ -5,7 +5,7 @@ mod workload;
 
 use std::{num::NonZeroU64, path::Path, rc::Rc, time::Duration};
 
-use lockmgr::{LockMode, LockSpec, Name, OwnerOptions, Session};
+use lockmgr::{LockMode, LockSpec, LockerOptions, Name, Session};
 use process_cluster::{Processes, REPLICAS, Topology, check_failed, cluster, measure};
 use protocol::Rng;
 use serde_json::{Value, json};
@@ -221,7 +221,7 @@ async fn measure_locks(
     for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
         let mut rng = Rng::new(flags.seed).fork(number);
         let lock_count = flags.keys;
-        let options = OwnerOptions::session(REQUEST_TIMEOUT);
+        let options = LockerOptions::session(REQUEST_TIMEOUT);
         let session = Session::open(connections, options, REQUEST_TIMEOUT, rng.next_u64()).await?;
         clients.push(async move || {
             let name = Name(key(WorkloadKind::Lock, rng.below(lock_count)));

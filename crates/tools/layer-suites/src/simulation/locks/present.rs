@@ -43,16 +43,16 @@ impl Service for LockService {
             let mut holders = Vec::new();
             let mut waiters = Vec::new();
             for holder in &lock.holders {
-                let owner = holder.owner;
+                let locker = holder.locker;
                 let mode = holder.mode;
                 let token = holder.token.map_or(0, |token| token.0);
-                view.state.push(format!("session {owner} holds {name} {mode}, token {token}"));
-                holders.push(format!("session {owner} ({mode}, token {token})"));
+                view.state.push(format!("session {locker} holds {name} {mode}, token {token}"));
+                holders.push(format!("session {locker} ({mode}, token {token})"));
             }
 
             for waiter in &lock.queue {
-                view.state.push(format!("session {} waits for {name}", waiter.owner));
-                waiters.push(format!("session {} ({})", waiter.owner, waiter.mode));
+                view.state.push(format!("session {} waits for {name}", waiter.locker));
+                waiters.push(format!("session {} ({})", waiter.locker, waiter.mode));
             }
 
             let is_shared = lock.holders.iter().all(|holder| holder.mode == LockMode::S);
@@ -96,8 +96,8 @@ impl Service for LockService {
     fn result(_: NodeId, _: &ClientRequest, result: &Bytes) -> Option<Label> {
         let reply = LockServiceReply::decode(result)?;
         let label = match &reply {
-            LockServiceReply::Outcome(Reply::Opened(owner)) => {
-                Label::new(Tone::Yes, format!("session {owner}"))
+            LockServiceReply::Outcome(Reply::Opened(locker)) => {
+                Label::new(Tone::Yes, format!("session {locker}"))
             }
             LockServiceReply::Outcome(Reply::Granted(grants)) => {
                 Label::new(Tone::Yes, format!("token {}", grants.first()?.token?.0))
@@ -106,7 +106,7 @@ impl Service for LockService {
             LockServiceReply::Outcome(Reply::Waiting) => Label::new(Tone::Request, "waiting"),
             LockServiceReply::Outcome(Reply::Refused(refusal)) => match refusal {
                 Refusal::Deadlock(_) => Label::new(Tone::No, "deadlock").rule(rules::DEADLOCK),
-                Refusal::UnknownOwner(_) => Label::new(Tone::No, "expired").rule(rules::LEASE),
+                Refusal::UnknownLocker(_) => Label::new(Tone::No, "expired").rule(rules::LEASE),
                 _ => Label::new(Tone::No, other(&format!("{refusal:?}")).text).rule(rules::GRANT),
             },
             _ => Label::new(Tone::Yes, "ok"),
