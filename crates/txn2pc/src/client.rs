@@ -451,7 +451,7 @@ impl Client {
     ///
     /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
     pub async fn status(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
-        self.run_resolver(handle, Fencing::Never).await
+        self.run_resolver(handle, WhenToForce::Never).await
     }
 
     /// Resolves a transaction: commits it if every participant voted yes, and otherwise aborts it.
@@ -464,7 +464,7 @@ impl Client {
     ///
     /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
     pub async fn resolve(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
-        self.run_resolver(handle, Fencing::IfOfThisStore).await
+        self.run_resolver(handle, WhenToForce::IfOfThisStore).await
     }
 
     /// Like [`resolve`](Self::resolve), for a handle that may be made up. Returns `None` and stores
@@ -477,14 +477,14 @@ impl Client {
         &self,
         handle: &TxnHandle,
     ) -> Result<Option<GlobalTxnStatus>, Error> {
-        self.run_resolver(handle, Fencing::IfKnown).await
+        self.run_resolver(handle, WhenToForce::IfKnown).await
     }
 
     /// Finds the participants of a transaction, and runs a resolver on them until the timeout.
     fn run_resolver<'a>(
         &'a self,
         handle: &'a TxnHandle,
-        fencing: Fencing,
+        when: WhenToForce,
     ) -> BoxFuture<'a, Result<Option<GlobalTxnStatus>, Error>> {
         Box::pin(async move {
             // A store error says "not applied", which the caller would take for the transaction's
@@ -499,11 +499,11 @@ impl Client {
 
             let found = self.find_participants(handle.id).await;
             let is_known = matches!(found, Ok(Some(_))) || self.store.is_open(handle.id);
-            let should_fence = match fencing {
-                Fencing::Never => false,
-                Fencing::IfKnown => is_known,
-                Fencing::IfOfThisStore if is_known => true,
-                Fencing::IfOfThisStore => {
+            let should_force_vote = match when {
+                WhenToForce::Never => false,
+                WhenToForce::IfKnown => is_known,
+                WhenToForce::IfOfThisStore if is_known => true,
+                WhenToForce::IfOfThisStore => {
                     let is_valid = self.store.is_valid_id(handle.id.client).await;
                     is_valid.map_err(|error| unavailable(error.into()))?
                 }
@@ -521,7 +521,7 @@ impl Client {
                 return Ok(None);
             }
 
-            let on_missing_vote = OnMissingVote::fence_if(should_fence);
+            let on_missing_vote = OnMissingVote::force_vote_if(should_force_vote);
             let mut runner = self.runner(Resolver::new(handle.id, participants, on_missing_vote));
             // The status may be known even if delivering it times out.
             self.environment().timeout(self.timeout, runner.finish()).await;
@@ -569,7 +569,7 @@ impl Client {
 
 /// When a query for a transaction's outcome aborts it in the shards that have not voted.
 #[derive(Clone, Copy)]
-enum Fencing {
+enum WhenToForce {
     Never,
     /// Only if a shard has a record of the transaction, or this client has its id still open.
     IfKnown,

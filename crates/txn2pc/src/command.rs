@@ -66,12 +66,12 @@ pub enum Command {
         can_wait: bool,
     },
     /// Records a no vote if the shard has not voted yet, so that a late `Prepare` cannot succeed.
-    Fence {
+    ForceVote {
         /// The transaction.
         id: TxnId,
         /// As in [`Command::Prepare`] if the transaction's own client sends this, and otherwise 0.
         first_incomplete: SeqNum,
-        /// The shard to fence.
+        /// The shard that must vote.
         shard: ShardId,
         /// All shards of the transaction, sorted.
         participants: Vec<ShardId>,
@@ -134,7 +134,7 @@ pub struct StuckTxn {
     pub participants: Vec<ShardId>,
     /// Whether to abort it on shards that have not voted yet. Set if it seems abandoned or blocks
     /// an older request.
-    pub should_fence: bool,
+    pub should_force_vote: bool,
 }
 
 impl Command {
@@ -178,7 +178,7 @@ impl Command {
                 };
                 decisions.len() <= MAX_DECISIONS && decisions.iter().all(is_valid)
             }
-            Self::Fence { id, first_incomplete, participants, .. } => {
+            Self::ForceVote { id, first_incomplete, participants, .. } => {
                 id.is_valid() && *first_incomplete <= id.seq && is_valid_set(participants)
             }
             // The first two create no record from a client's input, and `shardkv` checks its own.
@@ -207,7 +207,7 @@ pub enum Response {
     SessionFull,
     /// Each shard's vote on a `Prepare`.
     Votes(Vec<(ShardId, Vote)>),
-    /// The transaction's status in each shard after a `Decide` or `Fence`.
+    /// The transaction's status in each shard after a `Decide` or `ForceVote`.
     TxnStatus(Vec<TxnStatus>),
     /// The command was applied, or had nothing left to do.
     Ok,

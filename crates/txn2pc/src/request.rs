@@ -84,7 +84,7 @@ impl Request for ShardRequest {
             Self::Command(_, command) | Self::OneKey(_, command) => {
                 if let Command::Exec { id, first_incomplete, .. }
                 | Command::Prepare { id, first_incomplete, .. }
-                | Command::Fence { id, first_incomplete, .. } = command
+                | Command::ForceVote { id, first_incomplete, .. } = command
                 {
                     *first_incomplete = open.first_incomplete(*id);
                 }
@@ -152,7 +152,7 @@ fn on_response(command: &mut Command, response: &Response) -> ReplyKind {
         (Response::ClientExpired, _) => ReplyKind::ClientExpired,
         (
             Response::SessionFull,
-            Command::Exec { id, .. } | Command::Prepare { id, .. } | Command::Fence { id, .. },
+            Command::Exec { id, .. } | Command::Prepare { id, .. } | Command::ForceVote { id, .. },
         ) => ReplyKind::SessionFull(*id),
         (Response::Closed | Response::Undecided, _) => ReplyKind::Closed,
         (Response::Refused, _) => ReplyKind::Refused,

@@ -49,7 +49,7 @@ impl Participant {
                 };
                 finish_if(decisions.iter().any(adds_record))
             }
-            Command::Fence { id, shard, .. } => finish_if(self.is_absent(*id, *shard)),
+            Command::ForceVote { id, shard, .. } => finish_if(self.is_absent(*id, *shard)),
             Command::Forget(_) | Command::Shrink(_) => Space::None,
             Command::Shardkv(command) => self.group.needed_space(command),
         }
@@ -107,7 +107,7 @@ impl Participant {
                 let aborts = decisions.iter().filter(|decision| !decision.commit);
                 aborts.map(|decision| record_bytes(&decision.participants)).sum()
             }
-            Command::Fence { participants, .. } => record_bytes(participants),
+            Command::ForceVote { participants, .. } => record_bytes(participants),
             Command::Forget(_) | Command::Shrink(_) => 0,
             Command::Shardkv(command) => self.group.growth_bytes(command),
         }

@@ -82,8 +82,8 @@ impl StateMachine for Participant {
                 self.prepare(id, first_incomplete, &body, &participants, start.timestamp, now)
             }
             Command::Decide { decisions, .. } => self.decide(decisions),
-            Command::Fence { id, first_incomplete, shard, participants } => {
-                self.fence(id, first_incomplete, shard, &participants)
+            Command::ForceVote { id, first_incomplete, shard, participants } => {
+                self.force_vote(id, first_incomplete, shard, &participants)
             }
             Command::Forget(txns) => self.forget(txns),
             Command::Shrink(max_bytes) => {
@@ -124,7 +124,7 @@ impl StateMachine for Participant {
     fn validate_command(caller: Caller, command: &Command) -> Result<(), InvalidRequest> {
         match command {
             Command::Exec { .. } | Command::Prepare { .. } => {}
-            Command::Decide { .. } | Command::Fence { .. } => {}
+            Command::Decide { .. } | Command::ForceVote { .. } => {}
             Command::Forget(_) => caller.require(Role::Node)?,
             // The leader proposes this command by itself, so nobody may send it.
             Command::Shrink(_) => {
@@ -175,7 +175,7 @@ impl StateMachine for Participant {
     fn is_urgent(command: &Command) -> bool {
         match command {
             // These two release the locks for which other requests wait.
-            Command::Decide { .. } | Command::Fence { .. } => true,
+            Command::Decide { .. } | Command::ForceVote { .. } => true,
             Command::Shardkv(command) => Group::<ShardTxns>::is_urgent(command),
             _ => false,
         }

@@ -195,8 +195,9 @@ impl TxnScheduler {
                 self.decisions.propose_soon(cx.now, request);
                 self.on_decisions_arrived(cx, &decisions, can_wait);
             }
-            // No prepare is proposed yet, so the fence makes the shard vote no. A queued prepare is rejected.
-            Command::Fence { id, .. } if !self.stuck.is_tracked(id) => {
+            // No prepare is proposed yet, so the command makes the shard vote no. A queued prepare
+            // is rejected.
+            Command::ForceVote { id, .. } if !self.stuck.is_tracked(id) => {
                 self.release(cx, id);
                 cx.out.push(Action::Propose(request));
             }

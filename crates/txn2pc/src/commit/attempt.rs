@@ -50,7 +50,7 @@ enum Driver {
 enum Stage {
     New,
     Voting,
-    /// The deadline has passed, and the coordinator fences the shards that have not voted. The caller
+    /// The deadline has passed, and the coordinator forces the missing votes. The caller
     /// waits until this time.
     Aborting(Time),
     /// The caller no longer waits. The driver goes on until this time.
@@ -84,7 +84,7 @@ impl Attempt {
         // The shard whose vote has decided may be the one that is down, so a known decision is kept.
         let resolver = match self.known_decision() {
             Some(decision) => Resolver::decided(id, participants, decision),
-            None => Resolver::new(id, participants, OnMissingVote::Fence),
+            None => Resolver::new(id, participants, OnMissingVote::ForceVote),
         };
         Err(Box::new(Self { driver: Driver::Resolver(resolver), stage: Stage::New, ..self }))
     }

@@ -4,14 +4,14 @@
 //! A transaction commits if all its shards vote yes, and aborts if one votes no.
 //!
 //! The coordinator has no log. Each vote is stored in its group's log with the list of
-//! participants, so after a crash any [`Resolver`] reaches the same decision. To *fence* a shard is
-//! to make it log a no vote, unless it has already voted.
+//! participants, so after a crash any [`Resolver`] reaches the same decision. To *force a vote* is
+//! to make a shard log a no vote, unless it has already voted.
 //!
 //! ```text
 //!   one group:       Exec ────────────────▶ reply
 //!   several groups:  Prepare ─┬─ all yes ─▶ reply committed ─▶ Decide
 //!                             ├─ any no ──▶ reply aborted ───▶ Decide
-//!                             └─ timeout ─▶ resolve, fencing shards that have not voted
+//!                             └─ timeout ─▶ resolve, forcing the missing votes
 //! ```
 //!
 //! A group that is down gives no vote, and the keys in the other groups would stay locked until it is back.
@@ -269,7 +269,7 @@ impl Coordinator {
         self.decide(Outcome::Aborted(AbortReason::Unreachable(silent)), by_owner)
     }
 
-    /// Determines the decision from the participants' statuses, fencing those that have not voted.
+    /// Determines the decision from the participants' statuses, and forces the missing votes.
     fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         if !self.reach.unreached().is_empty() {
             return self.abort_without_vote(by_owner);
@@ -278,7 +278,7 @@ impl Coordinator {
         // From now on a prepare is sent only to fetch the results of a commit, so no leader should
         // refuse its timestamp.
         self.start.should_check = false;
-        let resolver = Resolver::new(self.id, self.participants.clone(), OnMissingVote::Fence);
+        let resolver = Resolver::new(self.id, self.participants.clone(), OnMissingVote::ForceVote);
         self.start_resolver(resolver, by_owner)
     }
 

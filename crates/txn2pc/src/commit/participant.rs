@@ -138,10 +138,10 @@ impl Participant {
 
     /// Makes the shard vote no, unless it has voted.
     ///
-    /// The fence of a recovery manager succeeds even in a full session. It adds one record for a transaction that is
-    /// prepared in another shard, and so was admitted by the client's session there. Only the
-    /// transaction's own client is told to make room first, because only that client can.
-    pub(crate) fn fence(
+    /// A recovery manager can force a vote even in a full session. That adds one record for a
+    /// transaction that is prepared in another shard, and so was admitted by the session there.
+    /// Only the transaction's own client is told to make room first, because only that client can.
+    pub(crate) fn force_vote(
         &mut self,
         id: TxnId,
         first_incomplete: SeqNum,
@@ -154,14 +154,14 @@ impl Participant {
         }
 
         let is_expired = self.group.is_expired(id.client);
-        let fence = |shard: &mut Shard<ShardTxns>| {
+        let force_vote = |shard: &mut Shard<ShardTxns>| {
             // A group that is out of space logs no prepares, so nothing else would discard these records.
             if !is_expired {
                 shard.attachment.records.close_below(id.client, first_incomplete);
             }
-            shard.attachment.fence(id, participants, is_expired)
+            shard.attachment.force_vote(id, participants, is_expired)
         };
-        match self.group.update_if_serving(shard, fence) {
+        match self.group.update_if_serving(shard, force_vote) {
             Ok(status) => Response::TxnStatus(vec![status]),
             Err(hints) => Response::WrongGroup(hints),
         }

@@ -1,7 +1,8 @@
 //! A shard's record of each transaction, in [sessions](ShardSessions) like those of plain writes.
 //!
-//! Votes and the outcomes of `Exec`s share one table, because a coordinator prepares or fences under
-//! the id of an `Exec` whose reply it lacks. With two tables, the transaction could be applied twice.
+//! Votes and the outcomes of `Exec`s share one table, because a coordinator prepares or forces
+//! votes under the id of an `Exec` whose reply it lacks. With two tables, the transaction could be
+//! applied twice.
 //!
 //! A yes vote stays until the decision, even if its client closes it. And a decision outlives its
 //! client, because another participant may still need it.

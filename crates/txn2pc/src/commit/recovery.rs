@@ -10,7 +10,7 @@
 //! |---|---|
 //! | any `Committed` | commit |
 //! | any `Aborted` | abort |
-//! | any `Absent` | *fence* those shards (make them vote no) if allowed, otherwise undecided |
+//! | any `Absent` | *force a vote* there (make those shards vote no) if allowed, otherwise undecided |
 //! | any reply missing | undecided |
 //! | all `Prepared` | commit |
 //! | none `Prepared` | forgotten |
@@ -50,7 +50,7 @@ const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The context needed to handle the result of a resolver's request.
 #[derive(Clone, Debug)]
 enum Purpose {
-    /// A status query or a fence. Both return the status of the shard.
+    /// A status query or a `ForceVote`. Both return the status of the shard.
     Status(ShardId),
     Decide(Vec<ShardId>),
     Forget(Vec<ShardId>),
@@ -59,15 +59,15 @@ enum Purpose {
 /// What a [`Resolver`] does about a shard that has not voted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnMissingVote {
-    /// Fence the shard. That aborts the transaction, unless the shard votes yes first.
-    Fence,
+    /// Force the shard to vote. That aborts the transaction, unless the shard votes yes first.
+    ForceVote,
     /// Leave the transaction undecided, so that its coordinator can still commit it.
     LeaveUndecided,
 }
 
 impl OnMissingVote {
-    pub(crate) fn fence_if(should_fence: bool) -> Self {
-        if should_fence { Self::Fence } else { Self::LeaveUndecided }
+    pub(crate) fn force_vote_if(should_force_vote: bool) -> Self {
+        if should_force_vote { Self::ForceVote } else { Self::LeaveUndecided }
     }
 }
 
@@ -78,8 +78,8 @@ pub struct Resolver {
     participants: Vec<ShardId>,
     /// The participants that need no decision, because they never got the transaction.
     skipped: Vec<ShardId>,
-    /// Whether shards that have not voted are fenced. That aborts the transaction, unless they vote first.
-    should_fence: bool,
+    /// Whether missing votes are forced. That aborts the transaction, unless the shards vote first.
+    should_force_vote: bool,
     /// The latest status of each shard that has answered.
     statuses: BTreeMap<ShardId, TxnStatus>,
     /// Whether the prepared shards were queried a second time. See the module documentation.
@@ -103,7 +103,7 @@ impl Resolver {
             id,
             participants,
             skipped: Vec::new(),
-            should_fence: on_missing_vote == OnMissingVote::Fence,
+            should_force_vote: on_missing_vote == OnMissingVote::ForceVote,
             statuses: BTreeMap::new(),
             has_rechecked: false,
             should_forget: false,
@@ -186,11 +186,11 @@ impl Resolver {
     }
 
     /// Asks `shards` to record a no vote unless they have voted meanwhile.
-    fn fence(&mut self, shards: &[ShardId]) -> Vec<Call> {
+    fn force_vote(&mut self, shards: &[ShardId]) -> Vec<Call> {
         let mut requests = Vec::new();
         for &shard in shards {
             self.statuses.remove(&shard);
-            let command = Command::Fence {
+            let command = Command::ForceVote {
                 id: self.id,
                 first_incomplete: SeqNum(0),
                 shard,
@@ -202,7 +202,8 @@ impl Resolver {
         requests
     }
 
-    /// Notes a shard's reply to a query or a fence, and applies the rules unless they have concluded.
+    /// Notes a shard's reply to a query or a `ForceVote`, and applies the rules unless they have
+    /// concluded.
     fn on_status(
         &mut self,
         shard: ShardId,
@@ -239,7 +240,7 @@ impl Resolver {
     /// Applies the rules in the module documentation to the statuses received so far.
     ///
     /// A `Committed` or `Aborted` [concludes](Self::conclude) at once, because another shard may be
-    /// unreachable. No other rule concludes while a query or fence is `pending`.
+    /// unreachable. No other rule concludes while a query or `ForceVote` is `pending`.
     fn evaluate(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let any_is = |wanted: TxnStatus| self.statuses.values().any(|status| *status == wanted);
         if any_is(TxnStatus::Committed) {
@@ -255,8 +256,8 @@ impl Resolver {
 
         // A shard without a vote may still get its prepare, so `Absent` is not a no.
         let absent = self.shards_where(|status| status == TxnStatus::Absent);
-        if !absent.is_empty() && self.should_fence {
-            return self.fence(&absent);
+        if !absent.is_empty() && self.should_force_vote {
+            return self.force_vote(&absent);
         }
         if !absent.is_empty() || !self.has_all_statuses() {
             return self.conclude(GlobalTxnStatus::Undecided, by_owner);
@@ -424,7 +425,7 @@ impl Task for Resolver {
     }
 
     fn is_finished(&self) -> bool {
-        // Once the status is known, an unanswered query or fence no longer matters.
+        // Once the status is known, an unanswered query or `ForceVote` no longer matters.
         let is_delivering =
             self.pending.any(|purpose| matches!(purpose, Purpose::Decide(_) | Purpose::Forget(_)));
         self.status.is_some() && !is_delivering
@@ -488,8 +489,9 @@ impl Task for RecoveryManager {
             Input::Reply(id, result) => self.on_result(id, result, by_owner),
         };
 
-        for StuckTxn { id, participants, should_fence } in std::mem::take(&mut self.reported) {
-            let resolver = Resolver::new(id, participants, OnMissingVote::fence_if(should_fence));
+        for StuckTxn { id, participants, should_force_vote } in std::mem::take(&mut self.reported) {
+            let resolver =
+                Resolver::new(id, participants, OnMissingVote::force_vote_if(should_force_vote));
             requests.extend(self.start_resolver(resolver, by_owner));
         }
         requests

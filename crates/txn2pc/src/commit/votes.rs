@@ -4,14 +4,14 @@
 //!           vote yes             commit
 //!  Absent ───────────▶ Prepared ────────▶ Committed ─┐
 //!    │                    │ abort                    ├─▶ Closed or ClientExpired
-//!    │ vote no, fence     ▼                          │   (record discarded,
+//!    │ vote no, or forced ▼                          │   (record discarded,
 //!    └───────────────▶ Aborted ──────────────────────┘    late prepares refused)
 //! ```
 //!
 //! A transaction is committed exactly when all its shards have voted yes (Gray and Lamport,
 //! *Consensus on Transaction Commit*, 2004). A no vote is therefore recorded before it is returned.
 //! `Absent` does not count as a no vote, because the prepare may still arrive. To abort, recovery
-//! must *fence* the shard: make it record a no vote.
+//! must *force a vote*: make the shard record a no vote.
 //!
 //! The [`ShardTxns`] are attached to their shard, so a prepared transaction migrates with it and is decided
 //! at the new owner.
@@ -56,7 +56,7 @@ pub enum TxnStatus {
     Prepared,
     /// The shard has applied the writes.
     Committed,
-    /// The shard voted no, was fenced, or applied an abort.
+    /// The shard voted no, perhaps by force, or applied an abort.
     Aborted,
     /// The shard has no record and refuses a prepare, because the client id has expired.
     ClientExpired,
@@ -136,8 +136,8 @@ impl ShardTxns {
     /// writes that the shard must now apply.
     ///
     /// A decision whose `participants` are not the intent's has counted other votes, and changes nothing.
-    /// If the transaction is not prepared, a commit changes nothing, and an abort [fences](Self::fence)
-    /// it. The reason of an abort is [`AbortReason::Preempted`].
+    /// If the transaction is not prepared, a commit changes nothing, and an abort
+    /// [forces a vote](Self::force_vote). The reason of an abort is [`AbortReason::Preempted`].
     pub fn decide(
         &mut self,
         id: TxnId,
@@ -149,7 +149,7 @@ impl ShardTxns {
             let status = match decision {
                 DecisionKind::Commit => self.status(id, is_expired),
                 // The abort may have overtaken the prepare, which must then get a no.
-                DecisionKind::Abort => self.fence(id, participants, is_expired),
+                DecisionKind::Abort => self.force_vote(id, participants, is_expired),
             };
             return (status, Vec::new());
         };
@@ -176,7 +176,12 @@ impl ShardTxns {
     ///
     /// The reason is [`AbortReason::Preempted`]. The vote is recorded even if the client's session is full,
     /// because the transaction's keys in other shards stay locked until this shard has voted.
-    pub fn fence(&mut self, id: TxnId, participants: &[ShardId], is_expired: bool) -> TxnStatus {
+    pub fn force_vote(
+        &mut self,
+        id: TxnId,
+        participants: &[ShardId],
+        is_expired: bool,
+    ) -> TxnStatus {
         let status = self.status(id, is_expired);
         if status != TxnStatus::Absent {
             return status;

@@ -11,18 +11,19 @@
 //! younger one, and the younger one must give way there (wound-wait). Here that place is group 2:
 //!
 //! 1. Its leader may not just take `b` away. For all that it knows, T2 has every vote and is committed.
-//!    So [`check`](StuckDetector::check) reports T2 as a [`StuckTxn`], with `should_fence` set.
+//!    So [`check`](StuckDetector::check) reports T2 as a [`StuckTxn`], with `should_force_vote` set.
 //! 2. `server.rs` passes the report to the recovery manager, which starts a resolver (`commit/recovery.rs`).
-//! 3. The resolver finds that the shard of `a` has not voted on T2, and *fences* that shard: the shard logs
-//!    a no vote. T2's waiting prepare is rejected, and its retry gets that vote.
+//! 3. The resolver finds that the shard of `a` has not voted on T2, and *forces a vote*: the shard
+//!    logs a no vote. T2's waiting prepare is rejected, and its retry gets that vote.
 //! 4. T2 can now never commit. The resolver sends the abort to group 2, and T1 gets `b`.
 //!
 //! T2's client tries again with the same start timestamp, so T2 becomes the oldest in the end.
 //! (`client/interactive.rs` makes one exception, for a first attempt with locking reads.)
 //! The rule does not look for the cycle, so it can also abort a transaction that is in no deadlock.
 //!
-//! The leader of group 1 reports T1 too, but asks for no fence until T1 seems abandoned. That resolver
-//! finishes T1 only if the votes have decided it already, which helps if T1's coordinator has failed.
+//! The leader of group 1 reports T1 too, but asks for no forced vote until T1 seems abandoned. That
+//! resolver finishes T1 only if the votes have decided it already, which helps if T1's coordinator
+//! has failed.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -98,8 +99,8 @@ impl StuckDetector {
 
         let seems_abandoned = cx.now.local.since(txn.since) >= timeout;
         if is_blocking || seems_abandoned {
-            let should_fence = blocks_older || seems_abandoned;
-            let report = StuckTxn { id, participants: txn.participants.clone(), should_fence };
+            let should_force_vote = blocks_older || seems_abandoned;
+            let report = StuckTxn { id, participants: txn.participants.clone(), should_force_vote };
             cx.out.push(Action::Notify(report.to_bytes()));
             // A report can be dropped, and another group can be down, so reports repeat with a backoff.
             txn.interval = (txn.interval * 2).min(max_interval);
@@ -117,8 +118,9 @@ impl StuckDetector {
 
     /// Starts the checks of a transaction, unless they are running.
     pub(super) fn track(&mut self, now: Now, id: TxnId, shards: &[ShardId], start: StartTimestamp) {
-        // With a fixed timeout, a prepare that needs a second to reach another group would be fenced in
-        // every attempt. A retry keeps its start timestamp, so this timeout grows with each attempt.
+        // With a fixed timeout, a prepare that needs a second to reach another group would get a
+        // forced no in every attempt. A retry keeps its start timestamp, so this timeout grows with
+        // each attempt.
         let abandon_timeout =
             (2 * timestamps::age(now, start)).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
 

@@ -148,7 +148,8 @@ fn commit_is_finished_although_a_participant_has_lost_its_vote() {
     let old_copy = harness.group(2).clone();
     attempt(&mut harness, 1, append("x"), &[]);
     *harness.group(2) = old_copy;
-    let mut resolver = Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], OnMissingVote::Fence);
+    let mut resolver =
+        Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], OnMissingVote::ForceVote);
     let mut requests = resolver.start(&|shards| harness.group_by_owner(shards));
     for _ in 0..10 {
         let Some(Call { id: request_id, request, .. }) = requests.pop() else { break };

@@ -8,7 +8,7 @@ use txn2pc::{
     StartTimestamp,
     commit::{
         Call, Coordinator,
-        OnMissingVote::{self, Fence, LeaveUndecided},
+        OnMissingVote::{self, ForceVote, LeaveUndecided},
         RequestResult, Resolver, Vote,
     },
     layer::{
@@ -90,7 +90,7 @@ fn coordinate(mut results: [&[RequestResult]; 2]) -> (Option<Outcome>, Vec<&'sta
     (outcome.map(|outcome| outcome.expect("a commit or an abort")), unanswered)
 }
 
-/// Lets each shard report its `statuses` in turn. Only a fence ends `Absent`.
+/// Lets each shard report its `statuses` in turn. Only a forced vote ends `Absent`.
 #[track_caller]
 fn resolve(
     on_missing_vote: OnMissingVote,
@@ -100,16 +100,16 @@ fn resolve(
     run(&mut resolver, 1, |name, shard| {
         let status = match (name, statuses[shard]) {
             ("status", [Absent, ..]) => Absent,
-            ("fence", [Absent, after @ ..]) => {
+            ("force vote", [Absent, after @ ..]) => {
                 statuses[shard] = after;
                 *after.first()?
             }
-            ("status" | "fence", _) => next(&mut statuses[shard])?,
+            ("status" | "force vote", _) => next(&mut statuses[shard])?,
             _ => return None,
         };
         Some(match status {
             TIMEOUT => RequestResult::Timeout,
-            _ if name == "fence" => reply(Response::TxnStatus(vec![status])),
+            _ if name == "force vote" => reply(Response::TxnStatus(vec![status])),
             _ => RequestResult::Reply(ShardReply::QueryResult(QueryResult::TxnStatus(status))),
         })
     });
@@ -169,30 +169,36 @@ fn coordinator_resolves_the_transaction_after_a_timeout_or_refusal() {
 
 #[test]
 fn resolver_follows_a_decided_shard_without_waiting_for_the_others() {
-    assert_eq!(resolve(Fence, [&[], &[Committed]]), Some(GlobalTxnStatus::Committed));
-    assert_eq!(resolve(Fence, [&[], &[Aborted]]), Some(GlobalTxnStatus::Aborted));
+    assert_eq!(resolve(ForceVote, [&[], &[Committed]]), Some(GlobalTxnStatus::Committed));
+    assert_eq!(resolve(ForceVote, [&[], &[Aborted]]), Some(GlobalTxnStatus::Aborted));
 }
 
 #[test]
 fn resolver_needs_every_reply_to_decide_a_prepared_transaction() {
-    assert_eq!(resolve(Fence, [&[Prepared], &[]]), None);
-    assert_eq!(resolve(Fence, [&[Prepared], &[TIMEOUT]]), Some(GlobalTxnStatus::Undecided));
-    assert_eq!(resolve(Fence, [&[Prepared], &[Prepared]]), Some(GlobalTxnStatus::Committed));
+    assert_eq!(resolve(ForceVote, [&[Prepared], &[]]), None);
+    assert_eq!(resolve(ForceVote, [&[Prepared], &[TIMEOUT]]), Some(GlobalTxnStatus::Undecided));
+    assert_eq!(resolve(ForceVote, [&[Prepared], &[Prepared]]), Some(GlobalTxnStatus::Committed));
 }
 
 #[test]
-fn resolver_fences_a_shard_that_has_not_voted_and_follows_its_reply() {
-    // The prepare arrives just before the fence.
+fn resolver_forces_a_missing_vote_and_follows_the_reply() {
+    // The prepare arrives just before the `ForceVote`.
     assert_eq!(
-        resolve(Fence, [&[Prepared], &[Absent, Prepared]]),
+        resolve(ForceVote, [&[Prepared], &[Absent, Prepared]]),
         Some(GlobalTxnStatus::Committed)
     );
-    assert_eq!(resolve(Fence, [&[Prepared], &[Absent, Aborted]]), Some(GlobalTxnStatus::Aborted));
-    assert_eq!(resolve(Fence, [&[TIMEOUT], &[Absent, Aborted]]), Some(GlobalTxnStatus::Aborted));
+    assert_eq!(
+        resolve(ForceVote, [&[Prepared], &[Absent, Aborted]]),
+        Some(GlobalTxnStatus::Aborted)
+    );
+    assert_eq!(
+        resolve(ForceVote, [&[TIMEOUT], &[Absent, Aborted]]),
+        Some(GlobalTxnStatus::Aborted)
+    );
 }
 
 #[test]
-fn resolver_that_may_not_fence_leaves_a_missing_vote_undecided() {
+fn resolver_that_may_not_force_a_vote_leaves_a_missing_vote_undecided() {
     assert_eq!(resolve(LeaveUndecided, [&[Prepared], &[Absent]]), Some(GlobalTxnStatus::Undecided));
     assert_eq!(resolve(LeaveUndecided, [&[Absent], &[]]), None, "shard 1 may yet report an abort");
 }
@@ -201,7 +207,7 @@ fn resolver_that_may_not_fence_leaves_a_missing_vote_undecided() {
 #[test]
 fn resolver_asks_the_prepared_shards_again_if_another_refuses_the_client() {
     for refusal in [ClientExpired, Closed] {
-        let after_recheck = |status| resolve(Fence, [&[Prepared, status], &[refusal]]);
+        let after_recheck = |status| resolve(ForceVote, [&[Prepared, status], &[refusal]]);
         assert_eq!(after_recheck(Committed), Some(GlobalTxnStatus::Committed));
         assert_eq!(after_recheck(Prepared), Some(GlobalTxnStatus::Aborted));
         assert_eq!(after_recheck(TIMEOUT), Some(GlobalTxnStatus::Undecided));

@@ -101,9 +101,9 @@ fn first_transaction() -> Command {
     exec_command(id(COMMITTED, 1), 1, body(&ops))
 }
 
-fn fence(client: u64) -> Command {
+fn force_vote(client: u64) -> Command {
     let participants = vec![ShardId(0)];
-    Command::Fence {
+    Command::ForceVote {
         id: id(client, 1),
         first_incomplete: SeqNum(0),
         shard: ShardId(0),
@@ -135,7 +135,7 @@ fn each_priority_goes_on_when_the_lower_ones_have_used_up_their_share_of_the_res
         |client| exec(client, "0 lease", put(10)),
         // This has the priority of a delete, and can be repeated.
         |client| exec(client, "0 lease", Op::Expire(Expiry::Never)),
-        fence,
+        force_vote,
     ];
     for command_of in by_priority {
         assert!(leader.admits_new(command_of), "{:?} is refused", command_of(0));

@@ -53,7 +53,8 @@ fn recover(harness: &mut Harness, gid: u32, away: Option<ShardId>) {
     for _ in 0..10 {
         let now = manager.deadline().expect("a next scan");
         for id in harness.group(gid).prepared() {
-            let stuck = StuckTxn { id, participants: vec![ShardId(0), AWAY], should_fence: true };
+            let stuck =
+                StuckTxn { id, participants: vec![ShardId(0), AWAY], should_force_vote: true };
             manager.report(stuck);
         }
 

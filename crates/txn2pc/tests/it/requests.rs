@@ -222,17 +222,17 @@ async fn decision_is_not_confirmed_while_its_group_is_down() {
 }
 
 #[tokio::test]
-async fn only_its_own_client_closes_earlier_requests_with_a_fence() {
+async fn only_its_own_client_closes_earlier_requests_with_a_forced_vote() {
     let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1]]).await;
     cluster.join(1).await;
     let [owner, other] = [1, 2].map(|seed| cluster.txn_client(seed));
 
-    let fence = async |client: &Client, id| {
+    let force_vote = async |client: &Client, id| {
         let first_incomplete = SeqNum(0);
         let shard = ShardId(0);
         let participants = vec![ShardId(0)];
-        let fence = Command::Fence { id, first_incomplete, shard, participants };
-        client.request(ShardRequest::Command(vec![shard], fence)).await
+        let force_vote = Command::ForceVote { id, first_incomplete, shard, participants };
+        client.request(ShardRequest::Command(vec![shard], force_vote)).await
     };
 
     let open = owner.shardkv().open_request().await.expect("an id");
@@ -241,9 +241,9 @@ async fn only_its_own_client_closes_earlier_requests_with_a_fence() {
     owner.shardkv().close_request(open);
 
     for (client, status) in [(&other, TxnStatus::Aborted), (&owner, TxnStatus::Closed)] {
-        fence(client, second).await.expect("a status");
+        force_vote(client, second).await.expect("a status");
         let expected = ShardReply::Response(Response::TxnStatus(vec![status]));
-        assert_eq!(fence(&other, first).await, Ok(expected));
+        assert_eq!(force_vote(&other, first).await, Ok(expected));
     }
     cluster.stop_all().await;
 }

@@ -167,7 +167,7 @@ impl Runner for ScriptRunner {
                 let txn = args.next_pos().ok_or("missing transaction")?;
                 let BegunTxn { id, shards, .. } =
                     self.txns.get(txn).ok_or("no such transaction")?.clone();
-                let mut resolver = Resolver::new(id, shards, OnMissingVote::Fence);
+                let mut resolver = Resolver::new(id, shards, OnMissingVote::ForceVote);
                 let requests = resolver.start(&|shards| self.harness.group_by_owner(shards));
                 let driver = Driver::Resolver(Box::new(resolver));
                 self.actors.insert(name, Actor { driver, requests });

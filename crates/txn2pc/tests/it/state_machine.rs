@@ -265,7 +265,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
         exec_command(id(0, 1), 1, get()),
         exec_command(id(1, 0), 0, get()),
         exec_command(id(1, 1), 2, get()),
-        Command::Fence {
+        Command::ForceVote {
             id: id(1, 1),
             first_incomplete: shardkv::SeqNum(2),
             shard: ShardId(1),
@@ -397,19 +397,19 @@ fn shard_keeps_voting_no_after_conflict_ends() {
 }
 
 #[test]
-fn fence_blocks_prepare_and_is_kept_until_expiry() {
+fn forced_vote_blocks_prepare_and_is_kept_until_expiry() {
     let mut group = group_with_all_shards(4);
     let txn = id(1, 1);
     assert_eq!(decide(&mut group, txn, 0, Commit), TxnStatus::Absent, "the shard has not voted");
 
     let participants = vec![ShardId(0), ShardId(2)];
-    let fence = Command::Fence {
+    let force_vote = Command::ForceVote {
         id: txn,
         first_incomplete: shardkv::SeqNum(0),
         shard: ShardId(0),
         participants,
     };
-    assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
+    assert_eq!(group.apply(force_vote), Response::TxnStatus(vec![TxnStatus::Aborted]));
     assert_eq!(txn_status(&group, txn, 2), TxnStatus::Absent);
 
     let ops = [("0a", Op::Put(b("x"))), ("2a", Op::Put(b("y")))];
@@ -418,7 +418,7 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     assert_eq!(
         prepare(&mut group, txn, &ops, &[0, 2]),
         no,
-        "the fence in shard 0 makes shard 2 vote no too"
+        "the forced vote in shard 0 makes shard 2 vote no too"
     );
 
     let forget = || Command::Forget(vec![(txn, ShardId(0)), (txn, ShardId(2))]);
@@ -461,17 +461,17 @@ fn abort_that_overtakes_its_prepare_is_recorded_in_a_full_session() {
 }
 
 #[test]
-fn full_session_still_accepts_fence_and_oldest_request() {
+fn full_session_still_accepts_forced_vote_and_oldest_request() {
     let mut group = group_with_full_session();
     let participants = vec![ShardId(0), ShardId(2)];
-    let fence = |first_incomplete| Command::Fence {
+    let force_vote = |first_incomplete| Command::ForceVote {
         id: id(1, 2),
         first_incomplete: shardkv::SeqNum(first_incomplete),
         shard: ShardId(0),
         participants: participants.clone(),
     };
-    assert_eq!(group.apply(fence(1)), Response::SessionFull, "its own client must make room");
-    assert_eq!(group.apply(fence(0)), Response::TxnStatus(vec![TxnStatus::Aborted]));
+    assert_eq!(group.apply(force_vote(1)), Response::SessionFull, "its own client must make room");
+    assert_eq!(group.apply(force_vote(0)), Response::TxnStatus(vec![TxnStatus::Aborted]));
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
     assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "the oldest request is accepted");

@@ -113,12 +113,12 @@ impl Leader {
         self.0.outputs.iter().filter(|output| matches!(output, Output::Notification(_))).count()
     }
 
-    /// Lets time pass, and returns whether the leader asked to fence a transaction meanwhile.
-    fn fences_within(&mut self, duration: Duration) -> bool {
+    /// Lets time pass, and returns whether the leader asked to force a vote meanwhile.
+    fn forces_vote_within(&mut self, duration: Duration) -> bool {
         self.count_reports(duration);
         self.0.outputs.iter().any(|output| {
             matches!(output, Output::Notification(bytes)
-                if StuckTxn::decode(bytes).is_some_and(|stuck| stuck.should_fence))
+                if StuckTxn::decode(bytes).is_some_and(|stuck| stuck.should_force_vote))
         })
     }
 
@@ -289,7 +289,7 @@ fn age_of_a_prepared_transaction_does_not_depend_on_its_start_timestamp() {
 }
 
 /// Without the extra time, a transaction whose prepare is slow to reach another group would be
-/// fenced in every attempt.
+/// forced to abort in every attempt.
 #[test]
 fn retried_transaction_gets_more_time_even_if_requests_wait() {
     for (has_waiter, sync_millis) in [(false, 0), (true, 0), (false, 200)] {
@@ -306,15 +306,18 @@ fn retried_transaction_gets_more_time_even_if_requests_wait() {
         leader.0.sync();
 
         let mut waited = Duration::ZERO;
-        while !leader.fences_within(QUEUE_TIMEOUT / 2) {
+        while !leader.forces_vote_within(QUEUE_TIMEOUT / 2) {
             waited += QUEUE_TIMEOUT / 2;
-            assert!(waited.as_secs() < 4, "the transaction is never fenced");
+            assert!(waited.as_secs() < 4, "no vote is ever forced");
             if has_waiter {
                 leader.read(&["0a"]);
             }
         }
         let expected_millis = if has_waiter { 750..1500 } else { 1750..4000 };
-        assert!(expected_millis.contains(&waited.as_millis()), "fenced after {waited:?}");
+        assert!(
+            expected_millis.contains(&waited.as_millis()),
+            "a vote was forced after {waited:?}"
+        );
     }
 }
 
@@ -326,7 +329,7 @@ fn one_of_two_transactions_with_equal_timestamps_wins() {
         for client in holder_and_waiter {
             leader.send(&prepare_command(id(client, 1), append("0b", "x"), &[0]));
         }
-        leader.fences_within(Duration::from_millis(100))
+        leader.forces_vote_within(Duration::from_millis(100))
     });
     assert_ne!(does_waiter_win[0], does_waiter_win[1]);
     simulator::assert_choice(does_waiter_win[0], "the lower id wins between equal timestamps");
@@ -365,7 +368,10 @@ fn prepared_transaction_gets_its_locks_at_next_sweep_or_conflict() {
             leader.0.run_until(leader.0.now.plus(Duration::from_secs(60)));
         }
         leader.prepare(4, "0a");
-        assert!(leader.fences_within(Duration::from_millis(400)), "the waiter was not noticed");
+        assert!(
+            leader.forces_vote_within(Duration::from_millis(400)),
+            "the waiter was not noticed"
+        );
         leader.commit(2);
         let prepared = leader.0.core().machine::<Participant>().unwrap().prepared();
         assert_eq!(prepared, [id(1, 4)].into(), "the prepare was refused instead of queued");

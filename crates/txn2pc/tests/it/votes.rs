@@ -89,20 +89,20 @@ fn decision_with_wrong_participants_is_ignored() {
 }
 
 #[test]
-fn fence_records_a_no_vote_only_if_the_transaction_is_absent() {
-    assert_eq!(prepared().fence(TXN, SHARDS, LIVE), TxnStatus::Prepared);
+fn forced_vote_is_a_no_only_if_the_transaction_is_absent() {
+    assert_eq!(prepared().force_vote(TXN, SHARDS, LIVE), TxnStatus::Prepared);
     let mut votes = ShardTxns::default();
     // The shard may have committed the transaction, and forgotten it.
-    assert_eq!(votes.fence(TXN, SHARDS, EXPIRED), TxnStatus::ClientExpired);
-    assert_eq!(votes.fence(TXN, SHARDS, LIVE), TxnStatus::Aborted);
+    assert_eq!(votes.force_vote(TXN, SHARDS, EXPIRED), TxnStatus::ClientExpired);
+    assert_eq!(votes.force_vote(TXN, SHARDS, LIVE), TxnStatus::Aborted);
     assert_eq!(votes.existing_vote(TXN, LIVE), Some(Vote::No(AbortReason::Preempted)));
 }
 
 #[test]
-fn fence_succeeds_however_many_records_the_client_has() {
+fn forced_vote_succeeds_however_many_records_the_client_has() {
     let mut votes = ShardTxns::default();
     let mut seqs = 1..4 * shardkv::Limits::DEFAULT.max_records as u64;
-    assert!(seqs.all(|seq| votes.fence(id(1, seq), SHARDS, LIVE) == TxnStatus::Aborted));
+    assert!(seqs.all(|seq| votes.force_vote(id(1, seq), SHARDS, LIVE) == TxnStatus::Aborted));
 }
 
 #[test]

@@ -194,13 +194,14 @@ fn prepared_transactions_are_counted_until_they_are_decided() {
 }
 
 #[test]
-fn fences_are_counted() {
+fn forced_votes_are_counted() {
     MeasuredGroup::new().fill(|client| {
         let participants = (0..256).map(ShardId).collect();
         let shard = ShardId(0);
         let first_incomplete = SeqNum(0);
         vec![
-            txn2pc::Command::Fence { id: id(client), first_incomplete, shard, participants }.into(),
+            txn2pc::Command::ForceVote { id: id(client), first_incomplete, shard, participants }
+                .into(),
         ]
     });
 }

@@ -153,11 +153,15 @@ fn truncated_requests_are_malformed() {
 fn only_commands_that_let_others_go_on_are_urgent() {
     let id = txn2pc::TxnId::NONE;
     let first_incomplete = shardkv::SeqNum(0);
-    let fence =
-        txn2pc::Command::Fence { id, first_incomplete, shard: ShardId(0), participants: shards(1) };
+    let force_vote = txn2pc::Command::ForceVote {
+        id,
+        first_incomplete,
+        shard: ShardId(0),
+        participants: shards(1),
+    };
     for (command, is_urgent) in [
         (commit(1), true),
-        (fence.into(), true),
+        (force_vote.into(), true),
         (Command::Backup(BackupCommand::End(BackupId::default())), true),
         (write(1, kvpaxos::Command::Delete(b("k"))), false),
         (Command::StartWatch(shards(1)), false),

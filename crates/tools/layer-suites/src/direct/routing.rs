@@ -26,7 +26,7 @@ pub fn describe_request(request: &ShardRequest) -> &'static str {
             "commit"
         }
         ShardRequest::Command(_, Command::Decide { .. }) => "abort",
-        ShardRequest::Command(_, Command::Fence { .. }) => "fence",
+        ShardRequest::Command(_, Command::ForceVote { .. }) => "force vote",
         ShardRequest::Query(..) => "status",
         ShardRequest::Command(_, Command::Forget(_)) => "forget",
         _ => "exec",

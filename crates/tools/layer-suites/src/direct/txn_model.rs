@@ -360,7 +360,7 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
             }
         }
         let mut candidates =
-            vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], OnMissingVote::Fence)];
+            vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], OnMissingVote::ForceVote)];
         for (index, group) in self.groups.iter().enumerate() {
             if crashes > 0 {
                 actions.push(Action::Crash(index));

@@ -110,7 +110,7 @@ rules! {
         "txn2pc/src/commit/recovery.rs",
         "If a transaction stays prepared, its group's leader asks the other shards for their votes, \
          and passes on the decision that follows from them.";
-    FENCE: "Fence before aborting", "Consensus on Transaction Commit, section 4",
+    FORCE_VOTE: "Force a vote before aborting", "Consensus on Transaction Commit, section 4",
         "txn2pc/src/commit/votes.rs",
         "A shard that has not voted could still vote yes on a late Prepare. To abort, a resolver \
          first makes it log a no.";

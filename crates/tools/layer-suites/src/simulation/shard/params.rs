@@ -116,7 +116,8 @@ impl Params {
         params.limits.shrink(&mut rng, 1000);
 
         let groups = [&[1][..], &[1], &[0, 1], &[0, 1], &[0], &[1, 2]][rng.below(6) as usize];
-        // The longest timeout that is not drawn is the 4 s after which a leader fences any transaction.
+        // The longest timeout that is not drawn is the 4 s after which a leader forces the votes on
+        // any transaction.
         let start =
             Time::ZERO.plus(rng.between(Duration::from_millis(900), Duration::from_millis(1100)));
         let period = start..start.plus(Duration::from_millis(4500));

@@ -52,7 +52,7 @@ impl LayerPresenter for Txn2pc {
                     _ => return None,
                 }
             }
-            Command::Fence { id, shard, .. } if status(id, shard)? == TxnStatus::Aborted => {
+            Command::ForceVote { id, shard, .. } if status(id, shard)? == TxnStatus::Aborted => {
                 no_vote(step, id)
             }
             Command::Exec { body, .. }
@@ -209,7 +209,7 @@ fn command_label(command: &Command) -> Label {
             let verb = if decisions[0].commit { "Commit" } else { "Abort" };
             request(format!("{verb} T{}", decisions[0].id), rules::DECIDE)
         }
-        Command::Fence { id, .. } => request(format!("Fence T{id}"), rules::FENCE),
+        Command::ForceVote { id, .. } => request(format!("ForceVote T{id}"), rules::FORCE_VOTE),
         _ => other(&format!("{command:?}")),
     }
 }
