@@ -111,7 +111,7 @@ pub enum MigratorCommand {
         config: ConfigNum,
     },
     /// Stops waiting for an incoming shard and drops the partial copy. Sent after
-    /// [`QueryResult::Superseded`].
+    /// [`QueryResult::Skipped`].
     Abandon {
         /// The incoming shard.
         shard: ShardId,
@@ -204,10 +204,10 @@ pub enum QueryResult {
     ConfigNotReached,
     /// The group has no copy of the shard to offer: it has dropped it, or has not received it.
     NoSuchShard,
-    /// This group held the shard, unfrozen, when a configuration after the requested one reassigned
-    /// it. A group that still waits for the shard under the requested configuration will never
-    /// receive it.
-    Superseded,
+    /// This group had the shard's current copy when a configuration after the requested one
+    /// reassigned it. A group that still waits for the shard under the requested configuration will
+    /// never receive it.
+    Skipped,
     /// The migrator's outstanding work.
     PendingMigrations(Box<PendingMigrations>),
     /// The served shards.

@@ -68,7 +68,7 @@ pub struct OwnedShard<A = ()> {
 /// A shard that this group no longer serves. It is *frozen* until the new owner has installed it,
 /// and then *dropped* until its memory is freed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RetiredShard<A = ()> {
+pub struct FormerShard<A = ()> {
     /// The new owner. [`Gid::NONE`] if the shard is unassigned or the copy was abandoned.
     pub to: Gid,
     /// The shard's data when it was frozen.
@@ -92,10 +92,11 @@ pub struct Group<A = ()> {
     owned: BTreeMap<ShardId, OwnedShard<A>>,
     /// Also keyed by configuration, because a shard can return and leave again before its old copy
     /// is freed.
-    retired: BTreeMap<(ShardId, ConfigNum), RetiredShard<A>>,
-    /// For each shard, the last configuration that reassigned it while this group held it unfrozen.
-    /// It proves to a group that waits under an earlier configuration that the shard will not come.
-    last_held: Map<ShardId, ConfigNum>,
+    former: BTreeMap<(ShardId, ConfigNum), FormerShard<A>>,
+    /// For each shard, the last configuration that reassigned it while this group had its current
+    /// copy. It proves to a group that waits under an earlier configuration that the shard will not
+    /// come.
+    last_current: Map<ShardId, ConfigNum>,
     history_growth: usize,
     /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
@@ -125,8 +126,8 @@ impl<A: Attachment> Group<A> {
             map: ShardMap::initial(Scheme::default(), 1),
             expired: ExpiredClients::default(),
             owned: BTreeMap::new(),
-            retired: BTreeMap::new(),
-            last_held: Map::default(),
+            former: BTreeMap::new(),
+            last_current: Map::default(),
             history_growth: 0,
             freed_bytes: 0,
             received_shards: OpCounter::default(),
@@ -176,8 +177,8 @@ impl<A: Attachment> Group<A> {
 
     /// Returns the frozen and dropped shards that are not freed yet, each with the configuration
     /// that reassigned it.
-    pub fn retired(&self) -> impl Iterator<Item = (ShardId, ConfigNum, &RetiredShard<A>)> {
-        self.retired.iter().map(|((shard, config), retired)| (*shard, *config, retired))
+    pub fn former(&self) -> impl Iterator<Item = (ShardId, ConfigNum, &FormerShard<A>)> {
+        self.former.iter().map(|((shard, config), former)| (*shard, *config, former))
     }
 
     /// Returns the shard of `key`, if this group serves it.

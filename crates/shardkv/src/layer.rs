@@ -18,7 +18,7 @@ pub use crate::{
     },
     client::{Environment, Runner},
     command::LAYER,
-    group::{OwnedShard, Phase, RetiredShard, space::fits_in_place},
+    group::{FormerShard, OwnedShard, Phase, space::fits_in_place},
     hash_map::Map,
     session::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions},
     shard::{Shard, TableUpdate},

@@ -569,7 +569,7 @@ impl Migrator {
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Chunk(chunk))) => {
                 self.on_fetched(source, chunk, requests);
             }
-            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Superseded)) => {
+            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Skipped)) => {
                 let abandon =
                     MigratorCommand::Abandon { shard: source.shard, config: source.config };
                 // Handle the reply like that to the last `Install`, which also ends the pull.

@@ -121,7 +121,7 @@ impl Service for ShardMaster {
                     return QueryResult::Outdated(num);
                 }
 
-                let next = if is_listed && !self.is_superseded(gid, membership) {
+                let next = if is_listed && !self.has_newer_membership(gid, membership) {
                     self.next_config(gid, current).cloned()
                 } else {
                     None
@@ -460,7 +460,7 @@ impl ShardMaster {
 
     /// Returns whether `gid` has reported a newer membership. Replicas with an older one must not get
     /// ahead of it: they may be the old majority of a group that one survivor has continued.
-    fn is_superseded(&self, gid: Gid, membership: u64) -> bool {
+    fn has_newer_membership(&self, gid: Gid, membership: u64) -> bool {
         self.latest().group_info(gid).is_some_and(|group| group.membership > membership)
     }
 
@@ -526,7 +526,7 @@ impl ShardMaster {
             return;
         }
         if !self.is_listed(*gid, members.identity)
-            || self.is_superseded(*gid, members.number)
+            || self.has_newer_membership(*gid, members.number)
             || self.latest().is_lost(*gid)
         {
             return;
@@ -594,10 +594,10 @@ impl ShardMaster {
     fn has_installed(&self, gid: Gid, num: ConfigNum) -> bool {
         let is_installed = self.installed.get(&gid).is_some_and(|installed| *installed >= num);
         // A group is forgotten, or its id reused, only after it has finished draining.
-        let is_retired = gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num);
-        // An old copy of this state lacks the groups that joined later. They have not retired.
+        let has_drained = gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num);
+        // An old copy of this state lacks the groups that joined later. They have not drained.
         let is_known = num <= self.latest().num && self.lost_config.is_none();
-        is_known && (is_installed || is_retired || self.latest().is_lost(gid))
+        is_known && (is_installed || has_drained || self.latest().is_lost(gid))
     }
 
     fn overview(&self) -> Overview {

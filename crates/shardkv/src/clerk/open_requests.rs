@@ -1,8 +1,8 @@
 //! The ids of a client's unfinished requests. Does no I/O.
 //!
 //! A shard may forget a request as soon as the client has *closed* its id, so closing an id too early
-//! loses data. Each open id therefore has one owner, the holder of its [`OpenRequest`], and closing
-//! consumes that value.
+//! loses data. Each open id therefore has exactly one [`OpenRequest`], and closing the id consumes
+//! that value.
 
 #![deny(clippy::disallowed_methods)]
 

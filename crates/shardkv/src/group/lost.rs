@@ -32,7 +32,7 @@ impl<A: Attachment> Group<A> {
     pub(super) fn stop_if_behind(&mut self, config: ConfigNum) -> Response {
         if self.map.num < config {
             while let Some((&shard, _)) = self.owned.first_key_value() {
-                self.retire(shard, Gid::NONE, config);
+                self.stop_serving(shard, Gid::NONE, config);
             }
         }
         Response::Ok

@@ -14,7 +14,7 @@
 
 use shardmaster::{ConfigNum, ExpiredClients, Gid, ShardAssignment, ShardId, ShardMap};
 
-use super::{Group, OwnedShard, Phase, RetiredShard};
+use super::{FormerShard, Group, OwnedShard, Phase};
 use crate::{
     attachment::Attachment,
     command::{MigratorCommand, Response},
@@ -99,35 +99,36 @@ impl<A: Attachment> Group<A> {
     /// [changed its owner](ShardAssignment::since).
     ///
     /// Every group runs this function, whether or not it is the old or the new owner. Configurations can
-    /// change faster than shards move, so the shard need not be at `previous_owner`. This group *holds* the
-    /// shard if it serves it, or if it has kept the shard for lack of an owner and can
-    /// [take it back](Self::take_unassigned). A copy that is frozen for another group does not count,
-    /// because that group may have applied writes since.
+    /// change faster than shards move, so the shard need not be at `previous_owner`. This group has
+    /// the *current copy* if it serves the shard, or if it has kept the shard for lack of an owner
+    /// and can [take it back](Self::take_unassigned). A copy that is frozen for another group does
+    /// not count, because that group may have applied writes since.
     ///
     /// - No write is lost. A shard starts without keys only if it never had an owner. While its owner is
-    ///   [`Gid::NONE`], nobody serves the shard, and its holder [retires](Self::retire) it for that owner.
-    /// - A shard that has an owner is served by its holder until the freeze. Its changes are
+    ///   [`Gid::NONE`], nobody serves the shard, and the current copy is
+    ///   [frozen](Self::stop_serving) for that owner.
+    /// - A shard that has an owner is served from its current copy until the freeze. Its changes are
     ///   [tracked](ChangeTracker::start) while it is outgoing, so that the copy misses none.
-    /// - Only the latest owner can get the shard from its holder. A group that was copying the shard under
-    ///   an earlier configuration waits forever, unless the holder records the
-    ///   [proof](Self::is_superseded) that the shard has skipped that group.
+    /// - Only the latest owner can get the current copy. A group that was copying the shard under
+    ///   an earlier configuration waits forever, unless the group with the current copy keeps the
+    ///   [proof](Self::has_skipped) that the shard has skipped that group.
     fn on_reassigned(&mut self, shard: ShardId, assignment: ShardAssignment) {
         let ShardAssignment { gid: to, since: config, previous_owner } = assignment;
 
         // This group still has a shard that it has kept for lack of an owner.
-        if let Some(retired) = self.take_unassigned(shard) {
-            self.owned.insert(shard, OwnedShard { phase: Phase::Serving, shard: retired.shard });
+        if let Some(former) = self.take_unassigned(shard) {
+            self.owned.insert(shard, OwnedShard { phase: Phase::Serving, shard: former.shard });
         }
 
         if let Some(owned) = self.owned.get_mut(&shard) {
-            // This group holds the shard. If the shard was outgoing, that migration ends here, and
-            // `last_held` proves to its new owner that the shard will not come.
-            self.last_held.insert(shard, config);
+            // This group has the current copy. If the shard was outgoing, that migration ends here,
+            // and `last_current` proves to its new owner that the shard will not come.
+            self.last_current.insert(shard, config);
             owned.phase = Phase::Serving;
             owned.shard.changes = ChangeTracker::default();
 
             if to == Gid::NONE {
-                self.retire(shard, to, config);
+                self.stop_serving(shard, to, config);
             } else if to != self.gid {
                 owned.shard.changes.start(owned.shard.last_version());
                 owned.phase = Phase::Outgoing { to, config };
@@ -149,8 +150,9 @@ impl<A: Attachment> Group<A> {
     /// The sender can be ahead of this group or far behind it, and repeats the request if the reply is lost.
     /// It concludes from the answer:
     ///
-    /// - `Ok`: this group has stopped serving the shard under `config`, and [keeps](Self::retire) that
-    ///   final state for the sender alone, until the sender has installed it.
+    /// - `Ok`: this group has stopped serving the shard under `config`, and
+    ///   [keeps](Self::stop_serving) that final state for the sender alone, until the sender has
+    ///   installed it.
     /// - `ConfigNotReached`: this group has yet to adopt `config`, and nothing has changed.
     /// - `Refused`: this group has no copy to hand over under `config`, and nothing has changed.
     ///
@@ -162,11 +164,11 @@ impl<A: Attachment> Group<A> {
 
         match self.owned.get(&shard).map(|owned| &owned.phase) {
             Some(&Phase::Outgoing { to, config: expected_config }) if expected_config == config => {
-                self.retire(shard, to, config);
+                self.stop_serving(shard, to, config);
                 Response::Ok
             }
             // The shard is already frozen for the sender, which may have missed the first reply.
-            _ if self.retired.get(&(shard, config)).is_some_and(|copy| copy.to.is_some()) => {
+            _ if self.former.get(&(shard, config)).is_some_and(|copy| copy.to.is_some()) => {
                 Response::Ok
             }
             _ => Response::Refused,
@@ -226,7 +228,7 @@ impl<A: Attachment> Group<A> {
     ///
     /// The command can be repeated or delayed, even until the shard has returned and is served or frozen
     /// here again. Freeing a large shard at once would delay other commands, so the copy is only
-    /// [marked](RetiredShard::is_dropped), and `FreeDropped` removes it later.
+    /// [marked](FormerShard::is_dropped), and `FreeDropped` removes it later.
     ///
     /// `Ok` tells the migrator that the copy is marked or gone. A group that has yet to adopt `config` answers
     /// `ConfigNotReached`.
@@ -234,20 +236,20 @@ impl<A: Attachment> Group<A> {
         if config > self.map.num {
             return Response::ConfigNotReached;
         }
-        if let Some(retired) = self.retired.get_mut(&(shard, config)) {
-            retired.is_dropped = true;
+        if let Some(former) = self.former.get_mut(&(shard, config)) {
+            former.is_dropped = true;
         }
         Response::Ok
     }
 
     /// Frees one batch of keys. Freeing a large shard at once would delay other commands.
     fn free_dropped(&mut self, shard: ShardId, config: ConfigNum) -> Response {
-        if let Some(retired) = self.retired.get_mut(&(shard, config))
-            && retired.is_dropped
+        if let Some(former) = self.former.get_mut(&(shard, config))
+            && former.is_dropped
         {
-            self.freed_bytes += retired.shard.free(KEYS_FREED_PER_STEP);
-            if retired.shard.table.is_empty() {
-                self.retired.remove(&(shard, config));
+            self.freed_bytes += former.shard.free(KEYS_FREED_PER_STEP);
+            if former.shard.table.is_empty() {
+                self.former.remove(&(shard, config));
             }
         }
         Response::Ok
@@ -257,49 +259,48 @@ impl<A: Attachment> Group<A> {
     fn abandon(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         // Incoming shards always belong to the current configuration.
         if config == self.map.num && !self.is_serving(shard) {
-            self.retire_as_dropped(shard, config);
+            self.drop_owned(shard, config);
         }
         Response::Ok
     }
 
-    /// Returns whether this group held `shard`, unfrozen, when a configuration after `config`
+    /// Returns whether this group had the current copy of `shard` when a configuration after `config`
     /// reassigned it.
-    pub(super) fn is_superseded(&self, shard: ShardId, config: ConfigNum) -> bool {
-        self.last_held.get(&shard).is_some_and(|held| *held > config)
+    pub(super) fn has_skipped(&self, shard: ShardId, config: ConfigNum) -> bool {
+        self.last_current.get(&shard).is_some_and(|last| *last > config)
     }
 
     /// Removes and returns the copy of `shard` that was kept while it had no owner.
-    fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard<A>> {
-        let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
-        let (&key, _) =
-            copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?;
-        self.retired.remove(&key)
+    fn take_unassigned(&mut self, shard: ShardId) -> Option<FormerShard<A>> {
+        let mut copies = self.former.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
+        let (&key, _) = copies.find(|(_, former)| former.to == Gid::NONE && !former.is_dropped)?;
+        self.former.remove(&key)
     }
 
     /// Drops the copies from an earlier membership of this group, which nobody needs any more.
     fn drop_all_copies(&mut self) {
         while let Some((&shard, _)) = self.owned.first_key_value() {
-            self.retire_as_dropped(shard, self.map.num);
+            self.drop_owned(shard, self.map.num);
         }
-        for retired in self.retired.values_mut() {
-            retired.is_dropped = true;
+        for former in self.former.values_mut() {
+            former.is_dropped = true;
         }
     }
 
-    /// Stops serving an owned shard, and keeps it as a [`RetiredShard`] of `config`, frozen for group
+    /// Stops serving an owned shard, and keeps it as a [`FormerShard`] of `config`, frozen for group
     /// `to`. Requests of clients look only at the owned shards, so they no longer find this one.
-    pub(super) fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum) {
+    pub(super) fn stop_serving(&mut self, shard: ShardId, to: Gid, config: ConfigNum) {
         if let Some(owned) = self.owned.remove(&shard) {
-            let frozen = RetiredShard { to, shard: owned.shard, is_dropped: false };
-            self.retired.insert((shard, config), frozen);
+            let frozen = FormerShard { to, shard: owned.shard, is_dropped: false };
+            self.former.insert((shard, config), frozen);
         }
     }
 
-    /// Turns an owned shard that no group needs into a dropped [`RetiredShard`] of `config`.
-    fn retire_as_dropped(&mut self, shard: ShardId, config: ConfigNum) {
+    /// Turns an owned shard that no group needs into a dropped [`FormerShard`] of `config`.
+    fn drop_owned(&mut self, shard: ShardId, config: ConfigNum) {
         if let Some(owned) = self.owned.remove(&shard) {
-            let dropped = RetiredShard { to: Gid::NONE, shard: owned.shard, is_dropped: true };
-            self.retired.insert((shard, config), dropped);
+            let dropped = FormerShard { to: Gid::NONE, shard: owned.shard, is_dropped: true };
+            self.former.insert((shard, config), dropped);
         }
     }
 

@@ -34,7 +34,7 @@ impl<A: Attachment> Group<A> {
             return QueryResult::ConfigNotReached;
         }
 
-        let frozen = self.retired.get(&(shard, config)).filter(|retired| !retired.is_dropped);
+        let frozen = self.former.get(&(shard, config)).filter(|former| !former.is_dropped);
         let copy = if let Some(frozen) = frozen {
             &frozen.shard
         } else if let Some(owned) = self.owned.get(&shard)
@@ -42,8 +42,8 @@ impl<A: Attachment> Group<A> {
             && expected_config == config
         {
             &owned.shard
-        } else if self.is_superseded(shard, config) {
-            return QueryResult::Superseded;
+        } else if self.has_skipped(shard, config) {
+            return QueryResult::Skipped;
         } else {
             return QueryResult::NoSuchShard;
         };
@@ -61,7 +61,7 @@ impl<A: Attachment> Group<A> {
     pub(crate) fn pending_migrations(&self) -> PendingMigrations {
         let mut frozen = Vec::new();
         let mut dropped = Vec::new();
-        for (shard, config, copy) in self.retired() {
+        for (shard, config, copy) in self.former() {
             if copy.is_dropped {
                 dropped.push((shard, config));
             } else if copy.to.is_some() {
@@ -125,7 +125,7 @@ impl<A: Attachment> Group<A> {
             serving: count(|phase| matches!(phase, Phase::Serving)),
             outgoing: count(|phase| matches!(phase, Phase::Outgoing { .. })),
             incoming: count(|phase| matches!(phase, Phase::Incoming { .. })),
-            frozen: self.retired.values().filter(|copy| !copy.is_dropped).count() as u64,
+            frozen: self.former.values().filter(|copy| !copy.is_dropped).count() as u64,
             received: self.received_shards.total(),
         }
     }

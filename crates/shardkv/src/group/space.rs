@@ -21,7 +21,7 @@ impl<A: Attachment> Group<A> {
     /// Returns every copy of a shard that takes memory, whether or not it is served.
     pub(crate) fn stored_shards(&self) -> impl Iterator<Item = &Shard<A>> {
         let owned = self.owned.values().map(|owned| &owned.shard);
-        owned.chain(self.retired.values().map(|retired| &retired.shard))
+        owned.chain(self.former.values().map(|former| &former.shard))
     }
 
     pub(crate) fn space_for(&self, command: &Command) -> Space {

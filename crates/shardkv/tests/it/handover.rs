@@ -34,7 +34,7 @@ fn old_owner_keeps_shard_when_dead_group_leaves() {
     assert_eq!(write(harness.group(1), id(1, 2), append("0k", "b")), written(2));
     // Group 2 comes back and drops its copy.
     harness.migrate();
-    assert_eq!((harness.group(2).owned().count(), harness.group(2).retired().count()), (0, 0));
+    assert_eq!((harness.group(2).owned().count(), harness.group(2).former().count()), (0, 0));
 }
 
 #[test]

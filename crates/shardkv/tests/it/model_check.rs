@@ -182,9 +182,7 @@ impl<'a> State<'a> {
             }
 
             let kept = self.harness.groups.values().any(|group| {
-                group
-                    .retired()
-                    .any(|(shard_id, _, retired)| shard_id == shard && !retired.is_dropped)
+                group.former().any(|(shard_id, _, former)| shard_id == shard && !former.is_dropped)
             });
             if serving.is_empty() && !kept {
                 return Err(format!("no lost shards: no group has a copy of {shard}"));
@@ -252,7 +250,7 @@ impl<'a> State<'a> {
         let latest = self.harness.master.latest();
         let is_up_to_date = |group: &Group| {
             let is_member = latest.groups.contains_key(&group.gid());
-            group.retired().next().is_none()
+            group.former().next().is_none()
                 && (!is_member || group.map().num == latest.num)
                 && group.owned().count() == latest.shards_of(group.gid()).count()
                 && group.owned().all(|(_, owned)| owned.phase == Phase::Serving)

@@ -152,7 +152,7 @@ fn shard_that_is_reassigned_before_its_freeze_skips_the_group_that_was_copying_i
         assert_eq!(freeze(harness.group(1), 2), Response::Refused, "the late freeze of group 2");
         let copy = Query::Chunk { shard: SHARD, config: ConfigNum(2), from: TransferCursor::Start };
         let proof = harness.group(1).query(copy);
-        assert_eq!(proof, QueryResult::Superseded, "group 2 needs the proof in `last_held`");
+        assert_eq!(proof, QueryResult::Skipped, "group 2 needs the proof in `last_current`");
     }
 }
 

@@ -63,7 +63,7 @@ fn other_members_make_no_configuration() {
 
 /// Otherwise the old majority of a recovered group could get ahead of it, and so stop it.
 #[test]
-fn superseded_replicas_get_no_configuration_and_report_no_progress() {
+fn outdated_replicas_get_no_configuration_and_report_no_progress() {
     let mut master = two_groups();
     assert!(report_members(&mut master, membership(5, 8)));
     report(&mut master, 1, 2, &[]);

@@ -218,9 +218,9 @@ pub fn read_keys(storage: Arc<dyn Storage>) -> Result<BTreeMap<Bytes, Entry>, Re
 
     let mut keys = BTreeMap::new();
     // A group that finds itself outdated stops serving, and keeps its shards without an owner.
-    for (.., retired) in state.group().retired() {
-        if !retired.to.is_some() && !retired.is_dropped {
-            keys.extend(retired.shard.table().iter_from(&[]));
+    for (.., former) in state.group().former() {
+        if !former.to.is_some() && !former.is_dropped {
+            keys.extend(former.shard.table().iter_from(&[]));
         }
     }
     for (_, owned) in state.group().owned() {

@@ -196,16 +196,16 @@ async fn unserved_shards(
     map: &ShardMap,
     down: &BTreeSet<Gid>,
 ) -> BTreeMap<ShardId, Gid> {
-    let holders = |shard| once(map.owner(shard)).chain(map.sources(shard));
+    let groups_with_copy = |shard| once(map.owner(shard)).chain(map.sources(shard));
     let mut shards = BTreeMap::new();
     for (shard, _) in map.shards() {
-        if let Some(gid) = holders(shard).find(|gid| down.contains(gid)) {
+        if let Some(gid) = groups_with_copy(shard).find(|gid| down.contains(gid)) {
             shards.insert(shard, gid);
         }
     }
 
-    let all_holders = shards.keys().flat_map(|shard| holders(*shard));
-    let others = all_holders.filter(|gid| !down.contains(gid)).collect();
+    let all_groups = shards.keys().flat_map(|shard| groups_with_copy(*shard));
+    let others = all_groups.filter(|gid| !down.contains(gid)).collect();
     for shard in served_shards(client, &others).await {
         shards.remove(&shard);
     }

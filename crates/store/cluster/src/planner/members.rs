@@ -117,13 +117,13 @@ fn correct_address(
             continue;
         }
         let change = MembershipChange::Move(node, view.registry.nodes[&node].address.clone());
-        let holder = match leader.membership.apply(&change) {
-            Err(ChangeError::AddressInUse(holder)) => Some(holder),
+        let address_user = match leader.membership.apply(&change) {
+            Err(ChangeError::AddressInUse(address_user)) => Some(address_user),
             _ => None,
         };
         // A free address goes first. The majority may need the members that the leader reaches, so an
         // unreached one is the first to get a free address, and the one to give its address up in a swap.
-        let rank = (holder.is_some(), is_reached(holder.unwrap_or(node)));
+        let rank = (address_user.is_some(), is_reached(address_user.unwrap_or(node)));
         if let Some(change) = claim_address(view, group, leader, change) {
             moves.push((rank, change));
         }

@@ -50,12 +50,12 @@ pub(super) fn add_implied_moves(gid: Gid, maps: &mut [ShardMap]) {
 
             // The unknown move matters only if it has brought the shard to `gid` or taken it away.
             let is_source = next.sources(shard).any(|source| source == gid);
-            let holder = if is_source { gid } else { previous };
-            let has_arrived = holder == gid && owner != gid;
-            let has_left = holder != gid && owner == gid;
+            let with_copy = if is_source { gid } else { previous };
+            let has_arrived = with_copy == gid && owner != gid;
+            let has_left = with_copy != gid && owner == gid;
             if has_arrived || has_left {
                 map.assignments[usize::from(shard.0)] =
-                    ShardAssignment { gid: holder, since: map.num, previous_owner: owner };
+                    ShardAssignment { gid: with_copy, since: map.num, previous_owner: owner };
             }
         }
     }

@@ -265,8 +265,8 @@ async fn served_elsewhere(
 
     // Only the owners and the sources of those shards have to answer, if they still have data.
     let draining = overview.draining_groups();
-    let holders = |shard: &ShardId| latest.sources(*shard).chain([latest.owner(*shard)]);
-    let mut others: BTreeSet<Gid> = moved.iter().flat_map(holders).collect();
+    let groups_with_copy = |shard: &ShardId| latest.sources(*shard).chain([latest.owner(*shard)]);
+    let mut others: BTreeSet<Gid> = moved.iter().flat_map(groups_with_copy).collect();
     others.remove(&gid);
     others.retain(|other| latest.groups.contains_key(other) || draining.contains(other));
 
@@ -379,7 +379,7 @@ async fn end_dropped_shards(
             answers.push(QueryResult::decode(&result));
         }
 
-        if answers.contains(&Some(QueryResult::Superseded)) {
+        if answers.contains(&Some(QueryResult::Skipped)) {
             apply(state, MigratorCommand::Abandon { shard, config });
         } else if answers.iter().all(|answer| *answer == Some(QueryResult::NoSuchShard)) {
             apply(state, MigratorCommand::StartEmpty { shard, config });

@@ -227,8 +227,8 @@ impl<P: Lower> Store<P> {
 
     /// Returns the frozen and the served shards. Of two copies of a shard, the newer comes later.
     fn copies(&self) -> impl Iterator<Item = (ShardCopy, &Shard<ShardTxns>)> {
-        let retired = self.group().retired();
-        let frozen = retired.filter(|(.., copy)| !copy.is_dropped && copy.to.is_some());
+        let former = self.group().former();
+        let frozen = former.filter(|(.., copy)| !copy.is_dropped && copy.to.is_some());
         let frozen = frozen.map(|(id, config, copy)| {
             (describe(id, &copy.shard, Some((copy.to, config))), &copy.shard)
         });

@@ -150,7 +150,7 @@ fn image_outlasts_writes_and_the_move_of_its_shard() {
         put(harness.group(1), 2, "0a", "new");
         harness.assign(0, 2);
         harness.migrate();
-        assert_eq!(harness.group(1).group().retired().count(), 0);
+        assert_eq!(harness.group(1).group().former().count(), 0);
     });
     assert_eq!(pairs.expect("a backup"), ["0a=old"]);
 }

@@ -130,8 +130,8 @@ impl<M: GroupMachine> Harness<M> {
     /// only expired clients needed.
     #[track_caller]
     pub(super) fn assert_exact_transfer(&self, to: Gid, incoming: &IncomingShard) {
-        let mut retired = self.groups[&incoming.from].group().retired();
-        let (.., frozen) = retired
+        let mut former = self.groups[&incoming.from].group().former();
+        let (.., frozen) = former
             .find(|(shard, config, _)| *shard == incoming.shard && *config == incoming.config)
             .expect("exact transfer: the old owner must have a frozen copy when the copy ends");
         let mut owned = self.groups[&to].group().owned();

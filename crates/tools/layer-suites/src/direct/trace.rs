@@ -37,7 +37,7 @@ pub fn describe_group(machine: &impl GroupMachine) -> String {
         Phase::Outgoing { to, .. } => format!(", serves {shard} while {to} copies it"),
         Phase::Incoming { .. } => format!(", waits for {shard}"),
     });
-    let frozen = group.retired().filter(|(.., copy)| !copy.is_dropped);
+    let frozen = group.former().filter(|(.., copy)| !copy.is_dropped);
     let frozen = frozen.map(|(shard, config, _)| format!(", has frozen {shard} under {config}"));
     format!("{} is at {}{}", group.gid(), group.map().num, owned.chain(frozen).collect::<String>())
 }

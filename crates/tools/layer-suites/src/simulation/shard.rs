@@ -455,11 +455,11 @@ fn describe_machine(machine: &Machine) -> String {
 
     let owned: Vec<String> =
         group.owned().map(|(shard, owned)| format!("{} {:?}", shard.0, owned.phase)).collect();
-    let retired: Vec<String> = group
-        .retired()
-        .map(|(shard, retired)| format!("{} at {} to {:?}", shard.0, retired.config.0, retired.to))
+    let former: Vec<String> = group
+        .former()
+        .map(|(shard, former)| format!("{} at {} to {:?}", shard.0, former.config.0, former.to))
         .collect();
-    format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
+    format!("; {}: {owned:?}, former {former:?}", group.map().num)
 }
 
 impl StoreParams for Params {

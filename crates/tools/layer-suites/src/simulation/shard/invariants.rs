@@ -32,7 +32,7 @@ use table::Version;
 
 use super::{
     Node, ShardedStore,
-    node::{AnyGroup, AnyShard, Frozen, Installed, Machine, Retired, Transfers},
+    node::{AnyGroup, AnyShard, Former, Frozen, Installed, Machine, Transfers},
 };
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -46,8 +46,8 @@ struct GroupShards {
     config: ConfigNum,
     serving: BTreeSet<ShardId>,
     /// The shards that the group no longer serves but still stores.
-    retired: BTreeSet<ShardId>,
-    /// The retired shards that have no new owner.
+    former: BTreeSet<ShardId>,
+    /// The former shards that have no new owner.
     unassigned: BTreeSet<ShardId>,
     incoming: BTreeSet<ShardId>,
 }
@@ -91,10 +91,10 @@ impl MigrationChecker {
         }
         check_continuous_service(gid, &before, &after, group.map())?;
 
-        for (_, retired) in group.retired() {
-            if retired.is_dropped {
+        for (_, former) in group.former() {
+            if former.is_dropped {
                 probes.hit("migrated shard dropped");
-            } else if retired.to == Gid::NONE {
+            } else if former.to == Gid::NONE {
                 probes.hit("frozen shard had no new owner");
             }
         }
@@ -190,7 +190,7 @@ impl MigrationChecker {
                     return Err(format!("single owner: {other} and {gid} both serve {shard}"));
                 }
             }
-            stored.extend(shards.serving.iter().chain(&shards.retired));
+            stored.extend(shards.serving.iter().chain(&shards.former));
         }
 
         if let Some(shard) = self.ever_served.difference(&stored).next() {
@@ -217,7 +217,7 @@ impl MigrationChecker {
             .iter()
             .filter(|(other, _)| **other != gid)
             .flat_map(|(_, shards)| &shards.incoming)
-            .any(|shard| own.serving.contains(shard) || own.retired.contains(shard))
+            .any(|shard| own.serving.contains(shard) || own.former.contains(shard))
     }
 }
 
@@ -267,9 +267,9 @@ fn group_shards(upto: Slot, group: &dyn AnyGroup) -> GroupShards {
             _ => shards.serving.insert(shard),
         };
     }
-    for (shard, retired) in group.retired().filter(|(_, retired)| !retired.is_dropped) {
-        shards.retired.insert(shard);
-        if retired.to == Gid::NONE {
+    for (shard, former) in group.former().filter(|(_, former)| !former.is_dropped) {
+        shards.former.insert(shard);
+        if former.to == Gid::NONE {
             shards.unassigned.insert(shard);
         }
     }
@@ -299,7 +299,7 @@ fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult
     if let Some((shard, owned)) = group.owned().find(|(_, owned)| *owned.phase != Phase::Serving) {
         return Err(format!("{gid} has {shard} {:?}", owned.phase));
     }
-    if let Some((shard, Retired { config, .. })) = group.retired().next() {
+    if let Some((shard, Former { config, .. })) = group.former().next() {
         return Err(format!("{gid} has not dropped {shard}, which it lost in {config}"));
     }
 

@@ -177,7 +177,7 @@ fn check_restart(node: NodeId, machine: &Machine, meter: HeapMeter) -> CheckResu
     let group = restored.as_ref().and_then(Machine::group).ok_or("restart: a bad snapshot")?;
 
     // The map takes about as much as an empty shard.
-    let shards = 1 + group.owned().count() + group.retired().count();
+    let shards = 1 + group.owned().count() + group.former().count();
     let reported = machine.memory_bytes();
     let allowed = HEAP_FACTOR * reported + shards as u64 * UNREPORTED_BYTES_PER_SHARD;
     if heap_bytes > allowed as i64 {

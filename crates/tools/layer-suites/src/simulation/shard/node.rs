@@ -16,7 +16,7 @@ use shardmaster::ShardMaster;
 
 use crate::{GroupMachine, Layer, StoreLimits};
 use group::Observed;
-pub use group::{AnyGroup, AnyShard, Frozen, Installed, Owned, Retired, Transfers};
+pub use group::{AnyGroup, AnyShard, Former, Frozen, Installed, Owned, Transfers};
 
 /// Creates the state machine of one layer, empty or from a snapshot.
 struct Factory {

@@ -24,7 +24,7 @@ use table::Table;
 
 use super::{
     Node, ShardedStore,
-    node::{AnyGroup, Machine, Owned, Retired, gid_of},
+    node::{AnyGroup, Former, Machine, Owned, gid_of},
 };
 use crate::simulation::{
     kv::present::command_text,
@@ -490,7 +490,7 @@ fn group_view(group: &dyn AnyGroup) -> NodeView {
         };
         shards.push(shard_view(id, phase, to, table, sessions, attachment));
     }
-    for (id, Retired { to, is_dropped, table, sessions, attachment, .. }) in group.retired() {
+    for (id, Former { to, is_dropped, table, sessions, attachment, .. }) in group.former() {
         if !is_dropped {
             shards.push(shard_view(id, "frozen", Some(to), table, sessions, attachment));
         }

@@ -10,7 +10,7 @@ use paxosrsm::{
 use protocol::Gid;
 use shardkv::{
     Command, ConfigNum, MigratorCommand, ShardId,
-    layer::{Attachment, OwnedShard, Phase, RequestId, RetiredShard, Shard, ShardSessions},
+    layer::{Attachment, FormerShard, OwnedShard, Phase, RequestId, Shard, ShardSessions},
 };
 use shardmaster::{ExpiredClients, ShardMap};
 use table::Table;
@@ -34,7 +34,7 @@ pub trait AnyGroup: Debug + Send {
     fn gid(&self) -> Gid;
     fn map(&self) -> &ShardMap;
     fn owned(&self) -> Box<dyn Iterator<Item = (ShardId, Owned<'_>)> + '_>;
-    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, Retired<'_>)> + '_>;
+    fn former(&self) -> Box<dyn Iterator<Item = (ShardId, Former<'_>)> + '_>;
     /// Returns the keys of `shard`, if the group serves it.
     fn served_table(&self, shard: ShardId) -> Option<&Table>;
 
@@ -50,8 +50,8 @@ pub struct Owned<'a> {
     pub attachment: &'a dyn Any,
 }
 
-/// A [`RetiredShard`] of any layer.
-pub struct Retired<'a> {
+/// A [`FormerShard`] of any layer.
+pub struct Former<'a> {
     /// The configuration in which the group lost the shard.
     pub config: ConfigNum,
     pub to: Gid,
@@ -129,9 +129,9 @@ impl<M: GroupMachine> Observed<M> {
 
         let group = self.machine.group();
         if was_serving && group.serving(shard).is_none() {
-            let retired = group.retired().find(|(id, num, _)| *id == shard && *num == config);
-            if let Some((.., retired)) = retired {
-                self.transfers.frozen.push(Frozen { shard, config, state: retired.shard.boxed() });
+            let former = group.former().find(|(id, num, _)| *id == shard && *num == config);
+            if let Some((.., former)) = former {
+                self.transfers.frozen.push(Frozen { shard, config, state: former.shard.boxed() });
             }
         } else if !was_serving && let Some(served) = group.serving(shard) {
             self.transfers.installed.push(Installed {
@@ -234,10 +234,10 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
         }))
     }
 
-    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, Retired<'_>)> + '_> {
-        Box::new(self.machine.group().retired().map(|(id, config, copy)| {
-            let RetiredShard { to, is_dropped, ref shard } = *copy;
-            let retired = Retired {
+    fn former(&self) -> Box<dyn Iterator<Item = (ShardId, Former<'_>)> + '_> {
+        Box::new(self.machine.group().former().map(|(id, config, copy)| {
+            let FormerShard { to, is_dropped, ref shard } = *copy;
+            let former = Former {
                 config,
                 to,
                 is_dropped,
@@ -245,7 +245,7 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
                 sessions: shard.sessions(),
                 attachment: &shard.attachment,
             };
-            (id, retired)
+            (id, former)
         }))
     }
 
