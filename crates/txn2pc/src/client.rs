@@ -45,8 +45,8 @@ use crate::{
     commit::{
         coordinator::Coordinator,
         driver::{AckAt, ClientExpired, GlobalTxnStatus, TxnHandle},
-        records::Outcome,
         recovery::{OnMissingVote, Resolver},
+        statuses::Outcome,
     },
     limits::Limits,
     request::{ShardReply, ShardRequest},

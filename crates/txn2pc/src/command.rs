@@ -13,7 +13,7 @@ use table::{Timestamp, Version};
 
 use crate::{
     commit::{
-        records::{DecisionKind, Outcome},
+        statuses::{DecisionKind, Outcome},
         votes::{TxnStatus, Vote},
     },
     txn::{MAX_PARTICIPANTS, MiniTransaction, ReadResult, TxnId},

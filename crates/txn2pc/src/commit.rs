@@ -38,12 +38,12 @@ pub(crate) mod migration;
 pub(crate) mod participant;
 mod queries;
 mod reach;
-pub(crate) mod records;
 pub(crate) mod recovery;
+pub(crate) mod statuses;
 pub(crate) mod votes;
 
 pub use coordinator::Coordinator;
 pub use driver::{Call, ClientExpired, RequestResult};
-pub use records::{DecisionKind, TxnRecord, TxnRecords};
 pub use recovery::{OnMissingVote, RecoveryManager, Resolver};
+pub use statuses::{DecisionKind, TxnRecord, TxnRecords};
 pub use votes::Vote;

@@ -87,7 +87,7 @@ pub use txn::{
 pub mod layer {
     pub use crate::command::{LAYER, TxnStart};
     pub use crate::commit::locks::{Intent, KeyLocks};
-    pub use crate::commit::records::Outcome;
+    pub use crate::commit::statuses::Outcome;
     pub use crate::commit::votes::{ShardTxns, TxnStatus};
     pub use crate::request::{ShardReply, ShardRequest};
     pub use crate::waiting::TxnScheduler;

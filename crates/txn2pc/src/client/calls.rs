@@ -13,7 +13,7 @@ use table::Timestamp;
 use super::Client;
 use crate::{
     command::{Command, Query, QueryResult, Response},
-    commit::{driver::RequestResult, records::Outcome},
+    commit::{driver::RequestResult, statuses::Outcome},
     request::{ShardReply, ShardRequest},
     txn::{AbortReason, Compare, MiniTransaction, Op, OpResult, TxnId},
 };

@@ -24,8 +24,8 @@ use super::{Client, Error, lock};
 use crate::{
     command::Query,
     commit::{
-        attempt::Attempt, coordinator::Coordinator, driver::ClientExpired, records::Outcome,
-        recovery::RETRY_DELAY,
+        attempt::Attempt, coordinator::Coordinator, driver::ClientExpired, recovery::RETRY_DELAY,
+        statuses::Outcome,
     },
     request::ShardRequest,
     txn::TxnId,

@@ -22,8 +22,8 @@ use shardkv::{
 use super::{
     coordinator::Coordinator,
     driver::{Call, ClientExpired, GlobalTxnStatus, RequestResult},
-    records::{DecisionKind, Outcome},
     recovery::{OnMissingVote, RETRY_DELAY, Resolver},
+    statuses::{DecisionKind, Outcome},
 };
 use crate::{limits::Limits, request::ShardRequest};
 

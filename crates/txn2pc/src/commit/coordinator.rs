@@ -29,8 +29,8 @@ use shardkv::{
 use super::{
     driver::{AckAt, Call, ClientExpired, GlobalTxnStatus, RequestResult},
     reach::Reach,
-    records::Outcome,
     recovery::{OnMissingVote, Resolver},
+    statuses::Outcome,
     votes::Vote,
 };
 use crate::{

@@ -6,7 +6,7 @@ use table::Timestamp;
 
 use super::{
     participant::Participant,
-    records::{Outcome, TxnRecord},
+    statuses::{Outcome, TxnRecord},
 };
 use crate::{
     command::Response,

@@ -8,7 +8,7 @@ use shardkv::{
 };
 use shardmaster::ExpiredClients;
 
-use super::{locks::Intent, records::TxnRecord, votes::ShardTxns};
+use super::{locks::Intent, statuses::TxnRecord, votes::ShardTxns};
 use crate::txn::TxnId;
 
 /// A part of the [`ShardTxns`] of a migrating shard.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use shardkv::{ClientId, ShardId};
 
-use super::{locks::Intent, participant::Participant, records::TxnRecord};
+use super::{locks::Intent, participant::Participant, statuses::TxnRecord};
 use crate::{
     command::{Decision, EarlierRead, PreparedTxn, QueryResult},
     txn::{Access, MAX_OPERATIONS, ReadResult, TxnId},

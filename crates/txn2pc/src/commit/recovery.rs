@@ -31,7 +31,7 @@ use shardkv::{
 
 use super::{
     driver::{Call, GlobalTxnStatus, RequestResult},
-    records::DecisionKind,
+    statuses::DecisionKind,
     votes::TxnStatus,
 };
 use crate::{

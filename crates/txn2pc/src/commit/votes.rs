@@ -25,7 +25,7 @@ use table::Write;
 
 use super::{
     locks::{Intent, KeyLocks},
-    records::{DecisionKind, Outcome, TxnRecord, TxnRecords},
+    statuses::{DecisionKind, Outcome, TxnRecord, TxnRecords},
 };
 use crate::txn::{AbortReason, OpResult, TxnId};
 
