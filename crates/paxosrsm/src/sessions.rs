@@ -324,7 +324,7 @@ impl<S: Service> StateMachine for Sessions<S> {
 
     fn overhead(&self) -> Overhead {
         let sessions = self.sessions.len() * (SESSION_BYTES + size_of::<S::Response>());
-        Overhead { record_bytes: (sessions + self.response_bytes) as u64, ..Overhead::default() }
+        Overhead { session_bytes: (sessions + self.response_bytes) as u64, ..Overhead::default() }
     }
 
     /// Writes the next client id, the table's capacity, the number of sessions, each session in

@@ -313,7 +313,7 @@ impl Clerk {
     }
 
     /// Allocates a request id, or returns `None` if there is no client id yet. Shards keep the
-    /// request's records until [`close_request`](Self::close_request) is called.
+    /// request's stored responses until [`close_request`](Self::close_request) is called.
     pub fn open_request(&mut self) -> Option<OpenRequest> {
         self.open.open()
     }

@@ -58,14 +58,15 @@ impl WriteRequest {
     }
 }
 
-/// Tells shards exactly which requests of a client are finished, so that they discard those records.
+/// Tells shards exactly which requests of a client are finished, so that they discard those stored
+/// responses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloseRequest {
     /// The client id of the requests.
     pub client: ClientId,
     /// The finished requests.
     pub closed: ClosedRequests,
-    /// The shards that may have their records, sorted.
+    /// The shards that may have their stored responses, sorted.
     pub shards: Vec<ShardId>,
 }
 

@@ -85,7 +85,7 @@ pub struct Group<A = ()> {
     gid: Gid,
     pub(crate) top_layer: u8,
     // These two [`Limits`] are replicated, so that all replicas apply a command alike.
-    max_records: usize,
+    max_responses: usize,
     max_chunk_bytes: usize,
     map: ShardMap,
     expired: ExpiredClients,
@@ -121,7 +121,7 @@ impl<A: Attachment> Group<A> {
         Self {
             gid,
             top_layer,
-            max_records: Limits::DEFAULT.max_records,
+            max_responses: Limits::DEFAULT.max_responses,
             max_chunk_bytes: Limits::DEFAULT.max_chunk_bytes,
             map: ShardMap::initial(Scheme::default(), 1),
             expired: ExpiredClients::default(),
@@ -137,13 +137,17 @@ impl<A: Attachment> Group<A> {
     /// Replaces the default limits of a new group.
     #[must_use]
     pub fn with_limits(self, limits: Limits) -> Self {
-        Self { max_records: limits.max_records, max_chunk_bytes: limits.max_chunk_bytes, ..self }
+        Self {
+            max_responses: limits.max_responses,
+            max_chunk_bytes: limits.max_chunk_bytes,
+            ..self
+        }
     }
 
-    /// Returns the group's [`Limits::max_records`].
+    /// Returns the group's [`Limits::max_responses`].
     #[must_use]
-    pub fn max_records(&self) -> usize {
-        self.max_records
+    pub fn max_responses(&self) -> usize {
+        self.max_responses
     }
 
     /// Returns the number of the highest [layer](crate::layer) that the group runs.
@@ -164,7 +168,7 @@ impl<A: Attachment> Group<A> {
         &self.map
     }
 
-    /// Returns whether the group refuses this client id, and may have discarded its records.
+    /// Returns whether the group refuses this client id, and may have discarded its stored responses.
     #[must_use]
     pub fn is_expired(&self, client: ClientId) -> bool {
         self.expired.contains(client)

@@ -37,8 +37,8 @@
 //!
 //! # Where to start reading
 //!
-//! - A write: `group/write.rs` applies it at most once, with the records of `session.rs`. The
-//!   [`clerk`] repeats the write until a group answers.
+//! - A write: `group/write.rs` applies it at most once, with the stored responses of `session.rs`.
+//!   The [`clerk`] repeats the write until a group answers.
 //! - A migration: `group/migration.rs` has the rules; its `freeze_shard` is where a group stops
 //!   serving a shard. [`transfer`] cuts a shard into chunks, and the [`migrator`] decides when to
 //!   take each step.

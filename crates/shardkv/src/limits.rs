@@ -10,9 +10,9 @@ use shardmaster::{LIFETIME_TICKS, server::TICK_INTERVAL};
 /// a run of a few seconds reaches each limit and outlasts each timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The number of records at which a client's [session](crate::layer::Session::is_full) in a shard is
-    /// full. The client must then list the requests that it has not finished.
-    pub max_records: usize,
+    /// The number of responses at which a client's [session](crate::layer::Session::is_full) in a
+    /// shard is full. The client must then list the requests that it has not finished.
+    pub max_responses: usize,
     /// The size of a chunk of a migrating shard, in bytes. A larger item gets a chunk of its own.
     pub max_chunk_bytes: usize,
     /// The number of calls to one node that [may wait](crate::layer::Request::may_wait). The rest of the
@@ -31,7 +31,7 @@ pub struct Limits {
 impl Limits {
     /// The values of every real store.
     pub const DEFAULT: Self = Self {
-        max_records: 1024,
+        max_responses: 1024,
         // Client writes to the receiving group wait for the disk behind each chunk. With 256 KiB chunks
         // they were a third slower during a migration.
         max_chunk_bytes: 64 << 10,

@@ -1,12 +1,12 @@
-//! A shard's record of each request that its client may still repeat.
+//! A shard's stored response to each request that its client may still repeat.
 //!
-//! The records belong to the shard, not to the group, and move with it. So whichever group serves a
-//! key also knows the requests that were applied to it (Lee et al., *Implementing Linearizability at
-//! Large Scale and Low Latency*, 2015).
+//! The stored responses belong to the shard, not to the group, and move with it. So whichever group
+//! serves a key also knows the requests that were applied to it (Lee et al., *Implementing
+//! Linearizability at Large Scale and Low Latency*, 2015).
 //!
-//! A record is discarded only when its request is refused from then on. Each request carries its
-//! client's lowest unfinished sequence number, `first_incomplete`, which *closes* those below it. And
-//! the shardmaster lets client ids *expire*.
+//! A stored response is discarded only when its request is refused from then on. Each request
+//! carries its client's lowest unfinished sequence number, `first_incomplete`, which *closes* those
+//! below it. And the shardmaster lets client ids *expire*.
 //!
 //! Suppose that request 5 waits for a group that is down, while requests 6 to 1,030 finish at this shard.
 //! `first_incomplete` stays 5, and the session becomes full. The client then sends its exact
@@ -95,22 +95,22 @@ impl ClosedRequests {
     }
 }
 
-/// One client's records in one shard. The record `R` of a write is its response.
+/// One client's stored responses in one shard. A higher layer stores its own type `R` in their place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(bound(deserialize = "R: Deserialize<'de>"))]
 pub struct Session<R> {
     closed: ClosedRequests,
     /// Sorted by sequence number. Usually there is one, which is stored inline.
     #[serde(deserialize_with = "table::read_collection::<_, (SeqNum, R), _>")]
-    records: SmallVec<[(SeqNum, R); 1]>,
+    responses: SmallVec<[(SeqNum, R); 1]>,
 }
 
 impl<R> Session<R> {
-    /// Returns the record of a request.
+    /// Returns the stored response to a request.
     #[must_use]
-    pub fn record(&self, seq: SeqNum) -> Option<&R> {
-        let (_, record) = &self.records[self.find(seq).ok()?];
-        Some(record)
+    pub fn response(&self, seq: SeqNum) -> Option<&R> {
+        let (_, response) = &self.responses[self.find(seq).ok()?];
+        Some(response)
     }
 
     /// Returns whether the client has declared the request finished.
@@ -119,18 +119,19 @@ impl<R> Session<R> {
         self.closed.contains(seq)
     }
 
-    /// Returns whether a record for `seq` would exceed `max_records`.
+    /// Returns whether a response for `seq` would exceed `max_responses`.
     ///
     /// The client's oldest open request is always accepted. So are the requests that the client has
-    /// [listed](ClosedRequests::except) as open, and their records do not count.
+    /// [listed](ClosedRequests::except) as open, and their stored responses do not count.
     #[must_use]
-    pub fn is_full(&self, seq: SeqNum, first_incomplete: SeqNum, max_records: usize) -> bool {
+    pub fn is_full(&self, seq: SeqNum, first_incomplete: SeqNum, max_responses: usize) -> bool {
         let first_counted = first_incomplete.max(self.closed.below);
-        let uncounted = self.records.partition_point(|(seq, _)| *seq < first_counted);
-        seq > first_counted && self.records.len() - uncounted >= max_records
+        let uncounted = self.responses.partition_point(|(seq, _)| *seq < first_counted);
+        seq > first_counted && self.responses.len() - uncounted >= max_responses
     }
 
-    /// Closes requests, and discards those of their records that `should_keep` does not select.
+    /// Closes requests, and discards those of their stored responses that `should_keep` does not
+    /// select.
     pub fn close(
         &mut self,
         closed: &ClosedRequests,
@@ -138,54 +139,55 @@ impl<R> Session<R> {
     ) {
         if closed.below > self.closed.first_incomplete() {
             self.closed.extend(closed);
-            self.records
-                .retain(|(seq, record)| !closed.contains(*seq) || should_keep(*seq, record));
+            self.responses
+                .retain(|(seq, response)| !closed.contains(*seq) || should_keep(*seq, response));
             self.release_spare_capacity();
         }
     }
 
-    /// Stores the record of a request, unless it has one.
-    pub fn insert(&mut self, seq: SeqNum, record: R) {
+    /// Stores the response to a request, unless it has one.
+    pub fn insert(&mut self, seq: SeqNum, response: R) {
         if let Err(index) = self.find(seq) {
-            self.records.insert(index, (seq, record));
+            self.responses.insert(index, (seq, response));
         }
     }
 
-    /// Removes and returns the record of a request.
+    /// Removes and returns the response to a request.
     pub fn remove(&mut self, seq: SeqNum) -> Option<R> {
         let index = self.find(seq).ok()?;
-        let (_, record) = self.records.remove(index);
-        Some(record)
+        let (_, response) = self.responses.remove(index);
+        Some(response)
     }
 
-    /// Returns all records, sorted by sequence number.
+    /// Returns all responses, sorted by sequence number.
     #[must_use]
-    pub fn records(&self) -> &[(SeqNum, R)] {
-        &self.records
+    pub fn responses(&self) -> &[(SeqNum, R)] {
+        &self.responses
     }
 
     /// Frees the room that a burst of requests has left, which [`heap_bytes`](Self::heap_bytes) omits.
     fn release_spare_capacity(&mut self) {
-        if self.records.spilled() && self.records.len() <= self.records.capacity() / 4 {
-            self.records.shrink_to_fit();
+        if self.responses.spilled() && self.responses.len() <= self.responses.capacity() / 4 {
+            self.responses.shrink_to_fit();
         }
     }
 
-    /// Returns an estimate of the memory outside the session itself, without what the records point to.
+    /// Returns an estimate of the memory outside the session itself, without what the stored
+    /// responses point to.
     ///
-    /// It depends only on the contents, so that it is equal on all replicas. A list of records is between
-    /// a quarter full and full, and counts as half full.
+    /// It depends only on the contents, so that it is equal on all replicas. A list of responses is
+    /// between a quarter full and full, and counts as half full.
     fn heap_bytes(&self) -> usize {
-        let slots = if self.records.len() > 1 { 2 * self.records.len() } else { 0 };
+        let slots = if self.responses.len() > 1 { 2 * self.responses.len() } else { 0 };
         slots * size_of::<(SeqNum, R)>() + size_of_val(&*self.closed.except)
     }
 
     fn find(&self, seq: SeqNum) -> Result<usize, usize> {
-        self.records.binary_search_by_key(&seq, |(seq, _)| *seq)
+        self.responses.binary_search_by_key(&seq, |(seq, _)| *seq)
     }
 }
 
-/// Selects no record to keep. Only a higher layer needs one after its request is refused.
+/// Selects no response to keep. Only a higher layer needs one after its request is refused.
 pub(crate) fn keep_none<Id, R>(_: Id, _: &R) -> bool {
     false
 }
@@ -199,7 +201,7 @@ pub struct ShardSessions<R> {
 }
 
 /// A part of a migrating session: its client, its closed requests if this is the first part, and at most
-/// one record.
+/// one response.
 pub type SessionItem<R> = (ClientId, ClosedRequests, Option<(SeqNum, R)>);
 
 impl<R> Default for ShardSessions<R> {
@@ -217,7 +219,7 @@ impl<R: Clone> ShardSessions<R> {
 
     /// Calls `change` with the session of `client`, which may be a new one.
     pub fn update<T>(&mut self, client: ClientId, change: impl FnOnce(&mut Session<R>) -> T) -> T {
-        let new = || Session { closed: ClosedRequests::default(), records: SmallVec::new() };
+        let new = || Session { closed: ClosedRequests::default(), responses: SmallVec::new() };
         let session = self.clients.get_or_insert_with(client, new);
         self.heap_bytes -= session.heap_bytes();
         let result = change(session);
@@ -225,16 +227,17 @@ impl<R: Clone> ShardSessions<R> {
         result
     }
 
-    /// Returns an estimate of the memory of all sessions in bytes, without what their records point to.
+    /// Returns an estimate of the memory of all sessions in bytes, without what their stored
+    /// responses point to.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.clients.memory_bytes() + self.heap_bytes
     }
 
-    /// Returns the record of a request.
+    /// Returns the stored response to a request.
     #[must_use]
-    pub fn record(&self, id: RequestId) -> Option<&R> {
-        self.get(id.client)?.record(id.seq)
+    pub fn response(&self, id: RequestId) -> Option<&R> {
+        self.get(id.client)?.response(id.seq)
     }
 
     /// Returns the sessions in the order of their clients.
@@ -250,7 +253,8 @@ impl<R: Clone> ShardSessions<R> {
         self.clients.sorted(is_selected).into_iter()
     }
 
-    /// Discards the sessions of expired clients, except the records that `should_keep` selects.
+    /// Discards the sessions of expired clients, except the stored responses that `should_keep`
+    /// selects.
     pub fn expire(
         &mut self,
         expired: ExpiredClients,
@@ -261,14 +265,14 @@ impl<R: Clone> ShardSessions<R> {
 
         for client in expired_clients {
             let is_empty = self.update(client, |session| {
-                session
-                    .records
-                    .retain(|(seq, record)| should_keep(RequestId { client, seq: *seq }, record));
+                session.responses.retain(|(seq, response)| {
+                    should_keep(RequestId { client, seq: *seq }, response)
+                });
                 session.release_spare_capacity();
-                if session.records.is_empty() {
+                if session.responses.is_empty() {
                     session.closed = ClosedRequests::default();
                 }
-                session.records.is_empty()
+                session.responses.is_empty()
             });
             if is_empty {
                 self.clients.remove(client);
@@ -278,29 +282,29 @@ impl<R: Clone> ShardSessions<R> {
 
     /// Returns the sessions as items for the shard's new owner, without the first `skip`.
     ///
-    /// A session's first item has its closed requests, and usually its first record. But an item must fit
-    /// into one command, which a large record nearly fills. So if [`ClosedRequests::except`] lists any
-    /// request, the first item has no record.
+    /// A session's first item has its closed requests, and usually its first response. But an item
+    /// must fit into one command, which a large response nearly fills. So if
+    /// [`ClosedRequests::except`] lists any request, the first item has no stored response.
     pub fn items(&self, skip: usize) -> impl Iterator<Item = SessionItem<R>> {
-        let parts = self.iter().flat_map(|(client, Session { closed, records })| {
-            let mut records = records.iter();
-            let first = if closed.except.is_empty() { records.next() } else { None };
-            let others = records.map(move |record| (client, None, Some(record)));
+        let parts = self.iter().flat_map(|(client, Session { closed, responses })| {
+            let mut responses = responses.iter();
+            let first = if closed.except.is_empty() { responses.next() } else { None };
+            let others = responses.map(move |response| (client, None, Some(response)));
             std::iter::once((client, Some(closed), first)).chain(others)
         });
 
-        // The parts are references until here, so that the skipped records are not cloned.
-        parts.skip(skip).map(|(client, closed, record)| {
-            (client, closed.cloned().unwrap_or_default(), record.cloned())
+        // The parts are references until here, so that the skipped responses are not cloned.
+        parts.skip(skip).map(|(client, closed, response)| {
+            (client, closed.cloned().unwrap_or_default(), response.cloned())
         })
     }
 
     /// Adds an item from the shard's old owner.
-    pub fn install(&mut self, (client, closed, record): SessionItem<R>) {
+    pub fn install(&mut self, (client, closed, response): SessionItem<R>) {
         self.update(client, |session| {
             session.close(&closed, |_, _| true);
-            if let Some((seq, record)) = record {
-                session.insert(seq, record);
+            if let Some((seq, response)) = response {
+                session.insert(seq, response);
             }
         });
     }

@@ -75,7 +75,7 @@ impl<A: Attachment> Shard<A> {
     /// Returns the parts of that memory that are not keys and values.
     pub(crate) fn overhead(&self) -> Overhead {
         let own = Overhead {
-            record_bytes: self.sessions.memory_bytes() as u64,
+            session_bytes: self.sessions.memory_bytes() as u64,
             pending_bytes: self.changes.memory_bytes() as u64,
             cache_bytes: self.table.history().map_or(0, History::memory_bytes) as u64,
         };

@@ -93,7 +93,7 @@ impl<A: Attachment> StateMachine for Group<A> {
     fn cached_response(&self, command: &Command) -> Option<Response> {
         match command {
             Command::Write(request) if request.op.size() > net::limits::LARGE_FRAME => {
-                self.recorded_response(request).cloned().map(Response::Done)
+                self.stored_response(request).cloned().map(Response::Done)
             }
             _ => None,
         }

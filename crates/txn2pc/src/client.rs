@@ -78,7 +78,7 @@ pub enum Error {
     #[error("outcome unknown: no reply before the timeout; query the status of transaction {0}")]
     OutcomeUnknown(TxnHandle),
     /// Outcome unknown: the client id expired, and the shards have discarded the transaction's
-    /// records.
+    /// statuses.
     #[error(
         "outcome unknown: transaction {0} was forgotten because its client id expired; read the \
          keys to check"
@@ -444,8 +444,8 @@ impl Client {
         runner.task.result().cloned().expect("a finished read has a result")
     }
 
-    /// Returns a transaction's status without forcing a decision. `None` means that no shard has a
-    /// record of it: it never existed, is not prepared yet, or has been forgotten.
+    /// Returns a transaction's status without forcing a decision. `None` means that no shard stores
+    /// anything about it: it never existed, is not prepared yet, or has been forgotten.
     ///
     /// # Errors
     ///
@@ -458,7 +458,7 @@ impl Client {
     /// Returns the same values as [`status`](Self::status).
     ///
     /// The result is `None` for a transaction of another store. If this store was restored from a backup of
-    /// that one, it may have the transaction's writes, but has no record of it.
+    /// that one, it may have the transaction's writes, but stores nothing about it.
     ///
     /// # Errors
     ///
@@ -468,7 +468,7 @@ impl Client {
     }
 
     /// Like [`resolve`](Self::resolve), for a handle that may be made up. Returns `None` and stores
-    /// nothing, unless a shard has a record of the transaction or this client has begun it.
+    /// nothing, unless a shard stores a status for the transaction or this client has begun it.
     ///
     /// # Errors
     ///
@@ -509,7 +509,7 @@ impl Client {
                 }
             };
 
-            // Prefer the recorded participants: the caller's list may be wrong.
+            // Prefer the stored participants: the caller's list may be wrong.
             let participants = match found {
                 Ok(Some(recorded)) => recorded,
                 _ if !handle.participants.is_empty() => handle.participants.clone(),
@@ -538,9 +538,9 @@ impl Client {
         })
     }
 
-    /// Returns a transaction's participants, if any group has a record of it.
+    /// Returns a transaction's participants, if any group stores a status for it.
     async fn find_participants(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
-        // Without the shardmaster, the groups of the cached map may still have a record.
+        // Without the shardmaster, the groups of the cached map may still store a status.
         let (groups, mut last_error) = match (self.store.serving_groups().await, self.store.map()) {
             (Ok(groups), _) => (groups, None),
             (Err(error), Some(map)) => (map.groups.keys().copied().collect(), Some(error)),
@@ -559,7 +559,7 @@ impl Client {
             }
         }
 
-        // A group that did not answer may have a record.
+        // A group that did not answer may store a status.
         match last_error {
             Some(error) => Err(error.into()),
             None => Ok(None),
@@ -571,7 +571,7 @@ impl Client {
 #[derive(Clone, Copy)]
 enum WhenToForce {
     Never,
-    /// Only if a shard has a record of the transaction, or this client has its id still open.
+    /// Only if a shard stores a status for the transaction, or this client has its id still open.
     IfKnown,
     /// Also if this store has issued the transaction's client id, and that id has not expired.
     IfOfThisStore,

@@ -76,7 +76,7 @@ pub enum Command {
         /// All shards of the transaction, sorted.
         participants: Vec<ShardId>,
     },
-    /// Discards the records of expired clients' transactions. Sent after every participant has
+    /// Discards the statuses of expired clients' transactions. Sent after every participant has
     /// applied the decision.
     Forget(Vec<(TxnId, ShardId)>),
     /// Shrinks the bulky results that are kept for retried requests to this many bytes. Only the leader
@@ -181,7 +181,7 @@ impl Command {
             Self::ForceVote { id, first_incomplete, participants, .. } => {
                 id.is_valid() && *first_incomplete <= id.seq && is_valid_set(participants)
             }
-            // The first two create no record from a client's input, and `shardkv` checks its own.
+            // The first two create no status from a client's input, and `shardkv` checks its own.
             Self::Forget(_) | Self::Shrink(_) | Self::Shardkv(_) => true,
         }
     }
@@ -245,10 +245,10 @@ pub enum Query {
     },
     /// Checks that each of these reads is still current.
     Validate(Vec<EarlierRead>),
-    /// Returns a transaction's participants, if any shard of this group has a record of it.
+    /// Returns a transaction's participants, if any shard of this group stores a status for it.
     Participants(TxnId),
-    /// Lists decided transactions of expired clients whose records are still stored, starting after
-    /// the given record. Only nodes may send this.
+    /// Lists decided transactions of expired clients whose statuses are still stored, starting after
+    /// the given status. Only nodes may send this.
     OrphanedTxns(Option<(ShardId, TxnId)>),
     /// Lists the prepared transactions, for operators.
     PreparedTxns,
@@ -292,7 +292,7 @@ pub enum QueryResult {
     Unchanged,
     /// The transaction's shards, sorted, or `None` if it is unknown here.
     Participants(Option<Vec<ShardId>>),
-    /// The decisions to deliver again before the records can be discarded.
+    /// The decisions to deliver again before the statuses can be discarded.
     OrphanedTxns(Vec<Decision>),
     /// The prepared transactions.
     PreparedTxns(Vec<PreparedTxn>),

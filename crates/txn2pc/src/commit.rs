@@ -25,7 +25,7 @@
 //! | `Vote` | Can you commit your part? | one shard, which must now vote | yes | yes: `Yes` |
 //! | `TxnStatus` | What have you recorded? | one shard, which may be `Absent` | no | yes |
 //! | `GlobalTxnStatus` | What follows from all statuses? | a resolver | no | yes |
-//! | `Outcome` | How did it end? | a shard's record, or the coordinator | yes | no |
+//! | `Outcome` | How did it end? | a shard's stored status, or the coordinator | yes | no |
 
 #![deny(clippy::disallowed_methods)]
 
@@ -45,5 +45,5 @@ pub(crate) mod votes;
 pub use coordinator::Coordinator;
 pub use driver::{Call, ClientExpired, RequestResult};
 pub use recovery::{OnMissingVote, RecoveryManager, Resolver};
-pub use statuses::{DecisionKind, TxnRecord, TxnRecords};
+pub use statuses::{DecisionKind, StoredStatus, StoredStatuses};
 pub use votes::Vote;

@@ -1,6 +1,6 @@
 //! Bounds what transactions make a group keep.
 //!
-//! Every transaction leaves a record, even one that only reads. So the leader refuses it before it is
+//! Every transaction leaves a status, even one that only reads. So the leader refuses it before it is
 //! logged, unless the group has the [space](Space) for it. Its bulky results need none: they have a limit
 //! of their own, which is equal in the whole store, and they are the first to go when space runs short.
 
@@ -24,8 +24,8 @@ use crate::{
     txn::{MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, TxnId},
 };
 
-/// The memory of a record in a new session in bytes, without its results and participants.
-const RECORD_BYTES: usize = 320;
+/// The memory of a status in a new session in bytes, without its results and participants.
+const STATUS_BYTES: usize = 320;
 /// The memory of a key in a table in bytes, without its contents and its value.
 const STORED_KEY_BYTES: usize = 64;
 /// The bulky results are checked whenever they have grown by their limit divided by this.
@@ -35,19 +35,20 @@ impl Participant {
     /// See [`StateMachine::needed_space`].
     pub(crate) fn space_for(&self, command: &Command) -> Space {
         let finish_if =
-            |adds_record| if adds_record { Space::Reserve(Priority::Finish) } else { Space::None };
+            |adds_status| if adds_status { Space::Reserve(Priority::Finish) } else { Space::None };
         match command {
-            // A retry only asks for the recorded result.
-            Command::Exec { id, body, .. } if self.has_record(*id, body) => Space::None,
+            // A retry only asks for the stored result.
+            Command::Exec { id, body, .. } if self.has_status(*id, body) => Space::None,
             Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
                 self.space_for_votes(*id, body)
             }
-            // Only an abort in a shard that has not voted adds a record. A decision frees more than it adds.
+            // Only an abort in a shard that has not voted adds a status. A decision frees more than
+            // it adds.
             Command::Decide { decisions, .. } => {
-                let adds_record = |decision: &Decision| {
+                let adds_status = |decision: &Decision| {
                     !decision.commit && self.is_absent(decision.id, decision.shard)
                 };
-                finish_if(decisions.iter().any(adds_record))
+                finish_if(decisions.iter().any(adds_status))
             }
             Command::ForceVote { id, shard, .. } => finish_if(self.is_absent(*id, *shard)),
             Command::Forget(_) | Command::Shrink(_) => Space::None,
@@ -80,7 +81,7 @@ impl Participant {
         Space::Reserve(lowest.unwrap_or(Priority::Read))
     }
 
-    /// Returns whether `shard` is served here, and would make a new record of transaction `id`.
+    /// Returns whether `shard` is served here, and would store a new status for transaction `id`.
     fn is_absent(&self, id: TxnId, shard: ShardId) -> bool {
         let is_expired = self.group.is_expired(id.client);
         let served = self.group.serving(shard);
@@ -89,25 +90,25 @@ impl Participant {
 
     /// See [`StateMachine::growth_bytes`].
     pub(crate) fn growth_of(&self, command: &Command) -> usize {
-        let record_bytes = |participants: &[ShardId]| RECORD_BYTES + size_of_val(participants);
+        let status_bytes = |participants: &[ShardId]| STATUS_BYTES + size_of_val(participants);
         match command {
             Command::Exec { body, .. } => {
                 let shards = (body.compares.len() + body.ops.len()).min(MAX_PARTICIPANTS);
                 let new_keys =
                     body.ops.iter().filter(|(_, op)| !matches!(op, Op::Get | Op::Delete));
-                shards * RECORD_BYTES + new_keys.count() * STORED_KEY_BYTES
+                shards * STATUS_BYTES + new_keys.count() * STORED_KEY_BYTES
             }
             Command::Prepare { body, participants, .. } => {
                 let keys = body.compares.len() + body.ops.len();
-                keys.min(participants.len()) * record_bytes(participants)
+                keys.min(participants.len()) * status_bytes(participants)
                     + keys * (LOCKED_KEY_BYTES + size_of::<OpResult>())
                     + self.stored_bytes_in_intent(body)
             }
             Command::Decide { decisions, .. } => {
                 let aborts = decisions.iter().filter(|decision| !decision.commit);
-                aborts.map(|decision| record_bytes(&decision.participants)).sum()
+                aborts.map(|decision| status_bytes(&decision.participants)).sum()
             }
-            Command::ForceVote { participants, .. } => record_bytes(participants),
+            Command::ForceVote { participants, .. } => status_bytes(participants),
             Command::Forget(_) | Command::Shrink(_) => 0,
             Command::Shardkv(command) => self.group.growth_bytes(command),
         }
@@ -152,12 +153,12 @@ impl Participant {
         let served: Vec<ShardId> = self.group.served_shards().map(|(shard, _)| shard).collect();
         for shard in served {
             let freed =
-                self.update_served(shard, |state| state.attachment.records.trim_results(cap));
+                self.update_served(shard, |state| state.attachment.statuses.trim_results(cap));
             self.freed_bytes += freed as u64;
         }
     }
 }
 
 fn result_bytes(shard: &Shard<ShardTxns>) -> usize {
-    shard.attachment.records.result_bytes()
+    shard.attachment.statuses.result_bytes()
 }

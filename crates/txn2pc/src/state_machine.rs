@@ -151,7 +151,7 @@ impl StateMachine for Participant {
 
     fn cached_response(&self, command: &Command) -> Option<Response> {
         match command {
-            Command::Exec { id, body, .. } => self.recorded_outcome(*id, body),
+            Command::Exec { id, body, .. } => self.stored_outcome(*id, body),
             Command::Shardkv(command) => self.group.cached_response(command).map(Response::Shardkv),
             _ => None,
         }

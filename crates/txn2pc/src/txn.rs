@@ -90,7 +90,7 @@ impl Op {
 
         match self {
             Self::Get => Space::Reserve(Priority::Read),
-            // These free nothing, so their records must leave room for the deletes that do.
+            // These free nothing, so their statuses must leave room for the deletes that do.
             Self::Delete | Self::Expire(_) if table.get(key).is_none() => {
                 Space::Reserve(Priority::Read)
             }

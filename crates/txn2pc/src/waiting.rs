@@ -155,8 +155,9 @@ impl Scheduler<Participant> for TxnScheduler {
 impl TxnScheduler {
     /// Lets a new write or transaction ask for its locks, and proposes any other command.
     ///
-    /// A retry of a request that was applied needs no lock, because it only fetches the recorded result.
-    /// Nor does a write while no key at all is locked, because it would give its locks up at once.
+    /// A retry of a request that was applied needs no lock, because it only fetches the stored
+    /// result. Nor does a write while no key at all is locked, because it would give its locks up
+    /// at once.
     fn on_command(&mut self, cx: &mut Context<'_>, mut request: Pending, mut command: Command) {
         // Only a transaction that lets a key expire asks for the time.
         if let Command::Exec { leader_time: Some(time), .. }
@@ -177,7 +178,7 @@ impl TxnScheduler {
             }
             Command::Exec { id, body, start, .. } => {
                 let waiter = Waiter::new(request, Kind::Exec, id, start, body.accesses());
-                if self.queue.is_idle() || participant.has_record(id, &body) {
+                if self.queue.is_idle() || participant.has_status(id, &body) {
                     self.start(cx, waiter);
                 } else {
                     self.request_locks(cx, waiter);
@@ -185,7 +186,7 @@ impl TxnScheduler {
             }
             // A prepare enters even an idle queue, because it keeps its locks.
             Command::Prepare { id, body, participants, start, .. }
-                if !participant.has_record(id, &body) =>
+                if !participant.has_status(id, &body) =>
             {
                 let kind = Kind::Prepare(participants);
                 self.request_locks(cx, Waiter::new(request, kind, id, start, body.accesses()));
@@ -208,7 +209,7 @@ impl TxnScheduler {
     /// Lets a put, or another write of `shardkv`, ask for the lock of its key if it needs that lock.
     fn on_plain_write(&mut self, cx: &mut Context<'_>, request: Pending, write: WriteRequest) {
         let needs_no_lock =
-            self.queue.is_idle() || cx.participant.group.recorded_response(&write).is_some();
+            self.queue.is_idle() || cx.participant.group.stored_response(&write).is_some();
         let mut waiter = Waiter::plain_write(request, write);
         if needs_no_lock {
             self.start(cx, waiter);

@@ -57,7 +57,7 @@ impl Priority {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overhead {
     /// The sessions of clients, with the outcomes of their requests. They go when they are closed or expire.
-    pub record_bytes: u64,
+    pub session_bytes: u64,
     /// The work that has begun, such as a transaction that waits for its decision. It goes when it ends.
     pub pending_bytes: u64,
     /// What the state machine [discards](crate::StateMachine::shrink_command) when space runs short.
@@ -68,7 +68,7 @@ impl Overhead {
     /// Returns the bytes of all parts.
     #[must_use]
     pub fn total_bytes(self) -> u64 {
-        self.record_bytes + self.pending_bytes + self.cache_bytes
+        self.session_bytes + self.pending_bytes + self.cache_bytes
     }
 }
 
@@ -77,7 +77,7 @@ impl Add for Overhead {
 
     fn add(self, other: Self) -> Self {
         Self {
-            record_bytes: self.record_bytes + other.record_bytes,
+            session_bytes: self.session_bytes + other.session_bytes,
             pending_bytes: self.pending_bytes + other.pending_bytes,
             cache_bytes: self.cache_bytes + other.cache_bytes,
         }

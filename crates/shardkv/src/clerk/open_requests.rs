@@ -18,8 +18,8 @@ use unreported::Unreported;
 
 /// The right to close one request id. It cannot be copied.
 ///
-/// Dropping it is safe: the id stays open, and the shards keep the records of this one request until
-/// its client id expires.
+/// Dropping it is safe: the id stays open, and the shards keep the stored response to this one
+/// request until its client id expires.
 ///
 /// Code that has given the value away cannot close the id:
 ///
@@ -33,7 +33,7 @@ use unreported::Unreported;
 #[derive(Debug, PartialEq, Eq)]
 pub struct OpenRequest {
     id: RequestId,
-    /// The shards that may have a record of the request.
+    /// The shards that may have a stored response to the request.
     shards: Vec<ShardId>,
 }
 
@@ -44,7 +44,8 @@ impl OpenRequest {
         self.id
     }
 
-    /// Names the shards that may get a record of the request, so that they are told when it is closed.
+    /// Names the shards that may store a response to the request, so that they are told when it is
+    /// closed.
     pub fn set_shards(&mut self, shards: Vec<ShardId>) {
         self.shards = shards;
     }

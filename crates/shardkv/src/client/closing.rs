@@ -1,8 +1,8 @@
-//! Sends the [`CloseRequest`]s that let the shards discard the records of finished requests.
+//! Sends the [`CloseRequest`]s that let the shards discard the stored responses of finished requests.
 //!
 //! `clerk/open_requests/unreported.rs` decides when. No guarantee rests on them: if one is lost, or
-//! finds that a shard has moved, the records stay until the client's next request there, or until its
-//! id expires.
+//! finds that a shard has moved, the stored responses stay until the client's next request there,
+//! or until its id expires.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::{clerk::Clerk, command::CloseRequest};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Tells the shards that they may discard the records of all finished requests. Call it before
-    /// exiting. It takes one round of consensus, or a second if a group does not answer.
+    /// Tells the shards that they may discard the stored responses of all finished requests. Call
+    /// it before exiting. It takes one round of consensus, or a second if a group does not answer.
     pub async fn close_finished(&self) {
         let requests = self.shared.clerk().open_requests().report_all();
         self.clone().send_closes(requests).await;

@@ -187,9 +187,9 @@ impl<A: Attachment> Group<A> {
     /// Both answers fit a repeat of the latest chunk, for which `Ok` saves the migrator a query.
     /// There is no other answer, because the group asks for chunks only after it has adopted `config`.
     ///
-    /// The old owner may have discarded the records of the clients in `chunk.expired`. By the time that this
-    /// group serves the shard, it must have [expired](Self::expire_clients) those clients too, or it could
-    /// apply their retries a second time.
+    /// The old owner may have discarded the stored responses of the clients in `chunk.expired`. By
+    /// the time that this group serves the shard, it must have [expired](Self::expire_clients)
+    /// those clients too, or it could apply their retries a second time.
     fn install(
         &mut self,
         shard: ShardId,

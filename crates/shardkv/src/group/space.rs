@@ -60,12 +60,12 @@ impl<A: Attachment> Group<A> {
         let Some(shard) = request.key().and_then(|key| self.shard_for_key(key)) else {
             return Space::None;
         };
-        if self.is_expired(request.id.client) || shard.sessions.record(request.id).is_some() {
+        if self.is_expired(request.id.client) || shard.sessions.response(request.id).is_some() {
             return Space::None;
         }
 
         match &request.op {
-            // This frees nothing, so its record must leave room for the deletes that do.
+            // This frees nothing, so its stored response must leave room for the deletes that do.
             kvpaxos::Command::Delete(key) if shard.table.get(key).is_none() => {
                 Space::Reserve(Priority::Read)
             }

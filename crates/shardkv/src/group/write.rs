@@ -1,8 +1,8 @@
 //! Applies a client's write at most once, whichever groups its attempts reach.
 //!
-//! Only the group that serves the key's shard applies the write. In the same step it records the
-//! response in that shard, and the record moves with the shard. A retry therefore finds either a
-//! group that answers `WrongGroup`, or the record.
+//! Only the group that serves the key's shard applies the write. In the same step it stores the
+//! response in that shard, and the response moves with the shard. A retry therefore finds either a
+//! group that answers `WrongGroup`, or the stored response.
 
 use paxosrsm::SeqNum;
 
@@ -22,26 +22,26 @@ use crate::{
 /// - `Done`: the write was performed exactly once, and this was its response, even if a compare failed.
 /// - `Refused`: the write was held back, and a retry can succeed. The higher layer tells the client why.
 /// - `SessionFull`: no attempt was performed, because the session has [no room](Session::is_full) for
-///   another record. A retry can succeed.
+///   another response. A retry can succeed.
 /// - `Closed`: this attempt was not performed, because the client had declared the request finished.
 ///
 /// The session must not grow forever. With `first_incomplete`, the client declares all lower sequence
 /// numbers finished. Once this write is performed, those requests must be [closed](Session::close),
-/// and [none of their records kept](keep_none).
+/// and [none of their stored responses kept](keep_none).
 fn write_once(
     session: &mut Session<kvpaxos::Response>,
     id: RequestId,
     first_incomplete: SeqNum,
-    max_records: usize,
+    max_responses: usize,
     apply: impl FnOnce() -> Option<kvpaxos::Response>,
 ) -> Response {
-    if let Some(response) = session.record(id.seq) {
+    if let Some(response) = session.response(id.seq) {
         return Response::Done(response.clone());
     }
     if session.is_closed(id.seq) {
         return Response::Closed;
     }
-    if session.is_full(id.seq, first_incomplete, max_records) {
+    if session.is_full(id.seq, first_incomplete, max_responses) {
         return Response::SessionFull;
     }
 
@@ -55,8 +55,8 @@ impl<A: Attachment> Group<A> {
     /// Applies a write, or repeats its response if it was applied before.
     ///
     /// A higher layer can refuse a new write with `is_allowed`, which gets the key. Nothing is then
-    /// recorded, so a retry can succeed. The client takes `Refused` as final, so that layer must replace
-    /// the answer with one of its own.
+    /// stored, so a retry can succeed. The client takes `Refused` as final, so that layer must
+    /// replace the answer with one of its own.
     pub fn write(
         &mut self,
         request: WriteRequest,
@@ -65,10 +65,11 @@ impl<A: Attachment> Group<A> {
         let Some(key) = request.key().cloned() else { return Response::Refused };
         let WriteRequest { id, first_incomplete, op } = request;
         let is_expired = self.is_expired(id.client);
-        let max_records = self.max_records;
+        let max_responses = self.max_responses;
 
         let result = self.update_if_serving(self.map.shard_of(&key), |shard| {
-            // The records of an expired client may be gone, so its retry would look like a new write.
+            // The stored responses of an expired client may be gone, so its retry would look like a
+            // new write.
             if is_expired {
                 return Response::ClientExpired;
             }
@@ -81,13 +82,13 @@ impl<A: Attachment> Group<A> {
                 Some(shard.changes.track(&mut shard.table, &key, |table| op.apply_to(table)))
             };
             shard.sessions.update(id.client, |session| {
-                write_once(session, id, first_incomplete, max_records, apply)
+                write_once(session, id, first_incomplete, max_responses, apply)
             })
         });
         result.unwrap_or_else(Response::WrongGroup)
     }
 
-    /// Discards the records of a client's closed requests.
+    /// Discards the stored responses of a client's closed requests.
     pub(crate) fn close(&mut self, request: CloseRequest) -> Response {
         let CloseRequest { client, closed, shards } = request;
         if !closed.is_valid() {
@@ -108,8 +109,8 @@ impl<A: Attachment> Group<A> {
 
     /// Returns the response to a write that was applied before, if its shard is served here.
     #[must_use]
-    pub fn recorded_response(&self, request: &WriteRequest) -> Option<&kvpaxos::Response> {
+    pub fn stored_response(&self, request: &WriteRequest) -> Option<&kvpaxos::Response> {
         let shard = self.shard_for_key(request.key()?)?;
-        shard.sessions.record(request.id)
+        shard.sessions.response(request.id)
     }
 }

@@ -16,7 +16,7 @@ pub fn id(client: u64, seq: u64) -> RequestId {
     RequestId { client: ClientId::lowest(client), seq: SeqNum(seq) }
 }
 
-/// Applies a write with `first_incomplete` 1, so that no record is discarded.
+/// Applies a write with `first_incomplete` 1, so that no stored response is discarded.
 pub fn write(group: &mut Group<impl Attachment>, id: RequestId, op: Op) -> Response {
     group.apply(write_command(id, 1, op))
 }

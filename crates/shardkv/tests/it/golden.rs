@@ -38,7 +38,7 @@ fn closed() -> ClosedRequests {
 fn items() -> Vec<TransferItem> {
     let version = Version(300);
     let entry = Entry { value: b("v"), version, deadline: Some(Timestamp(900)) };
-    let session = |record| TransferItem::Session((ClientId::lowest(300), closed(), record));
+    let session = |response| TransferItem::Session((ClientId::lowest(300), closed(), response));
     vec![
         TransferItem::Key(b("k"), entry),
         TransferItem::Deleted(b("k")),

@@ -240,7 +240,7 @@ fn check_is_asked_only_for_a_new_write() {
     let group = harness.group(1);
     assert_eq!(held_back(group, id(1, 2), "0k"), Err(b("0k")));
     assert_eq!(value(group, "0k"), None);
-    // Nothing was recorded, so the retry is applied.
+    // Nothing was stored, so the retry is applied.
     assert_eq!(group.apply(write_command(id(1, 2), 2, append("0k", "x"))), written(1));
     assert_eq!(held_back(group, id(1, 2), "0k"), Ok(written(1)));
     assert_eq!(held_back(group, id(1, 1), "0k"), Ok(Response::Closed));
@@ -248,7 +248,7 @@ fn check_is_asked_only_for_a_new_write() {
     assert!(matches!(held_back(group, id(1, 3), "1k"), Ok(Response::WrongGroup(_))));
     group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     assert_eq!(held_back(group, id(1, 3), "0k"), Ok(Response::ClientExpired));
-    let limit = shardkv::Limits::DEFAULT.max_records as u64;
+    let limit = shardkv::Limits::DEFAULT.max_responses as u64;
     for seq in 1..=limit {
         write(group, id(2, seq), append("0k", "x"));
     }

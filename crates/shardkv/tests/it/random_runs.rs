@@ -12,7 +12,7 @@ const PROBES: &[&str] = &[
     "client expired",
     "outcome unknown",
     "write refused for space",
-    "limit of records reached",
+    "limit of responses reached",
     "limit of a chunk reached",
     "limit of waiting calls reached",
     "request of a migrator failed",

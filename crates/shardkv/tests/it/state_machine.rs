@@ -113,7 +113,7 @@ fn failed_compare_is_remembered_after_its_cause_disappears() {
 #[test]
 fn full_session_refuses_new_requests() {
     let mut group = group_with_all_shards(4);
-    let limit = shardkv::Limits::DEFAULT.max_records as u64;
+    let limit = shardkv::Limits::DEFAULT.max_responses as u64;
     for seq in 1..=limit {
         assert!(is_written(write(&mut group, id(1, seq), append("1k", "x"))));
     }
@@ -123,7 +123,7 @@ fn full_session_refuses_new_requests() {
     assert!(is_written(group.apply(write_command(id(1, limit + 1), 2, append("1k", "x")))));
     assert_eq!(
         value(&group, "1k").map(|value| value.len()),
-        Some(shardkv::Limits::DEFAULT.max_records + 2)
+        Some(shardkv::Limits::DEFAULT.max_responses + 2)
     );
 }
 
@@ -152,7 +152,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
 fn full_session_still_accepts_oldest_request() {
     let mut group = group_with_all_shards(4);
     let mut send = |seq| write(&mut group, id(1, seq), put("0k", "v"));
-    let limit = shardkv::Limits::DEFAULT.max_records as u64;
+    let limit = shardkv::Limits::DEFAULT.max_responses as u64;
     assert!((2..=limit + 1).all(|seq| is_written(send(seq))));
     assert_eq!(send(limit + 2), Response::SessionFull);
     assert_eq!(send(1), written(limit + 1));
@@ -160,8 +160,8 @@ fn full_session_still_accepts_oldest_request() {
 }
 
 #[test]
-fn close_keeps_only_the_records_of_the_listed_requests() {
-    let limits = shardkv::Limits { max_records: 4, ..shardkv::Limits::DEFAULT };
+fn close_keeps_only_the_responses_of_the_listed_requests() {
+    let limits = shardkv::Limits { max_responses: 4, ..shardkv::Limits::DEFAULT };
     let mut group = group_with_all_shards(4).with_limits(limits);
     let send = |group: &mut Group, seq| write(group, id(1, seq), put("0k", "v"));
     let close = |below, except: &[u64]| {

@@ -131,7 +131,7 @@ fn returning_shard_keeps_writes_and_sessions() {
 fn sessions_move_in_several_chunks() {
     let mut harness = Harness::new(1, &[1, 2]);
     let ids = (1..=5).flat_map(|client| {
-        (1..=shardkv::Limits::DEFAULT.max_records as u64).map(move |seq| id(client, seq))
+        (1..=shardkv::Limits::DEFAULT.max_responses as u64).map(move |seq| id(client, seq))
     });
     let send_all = |group: &mut Group| {
         for (version, id) in (1..).zip(ids.clone()) {
@@ -199,7 +199,7 @@ fn client_expiry_migrates_with_shard() {
     harness.group(1).apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     harness.assign(0, 2);
     harness.finish_migrations();
-    // The record is discarded, so only the expiry prevents a second append.
+    // The stored response is discarded, so only the expiry prevents a second append.
     assert_eq!(write(harness.group(2), id(1, 1), append("0k", "x")), Response::ClientExpired);
     assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
     assert_eq!(pending_migrations(harness.group(2)).expired, expired(2));

@@ -598,9 +598,9 @@ pub fn describe_overhead(memory: MemoryUse) -> Option<String> {
     }
 
     // Name the parts that matter, the largest first.
-    let Overhead { record_bytes, pending_bytes, cache_bytes } = memory.overhead;
+    let Overhead { session_bytes, pending_bytes, cache_bytes } = memory.overhead;
     let mut parts = [
-        (record_bytes, "sessions and outcomes of requests, which go when their clients expire"),
+        (session_bytes, "sessions and outcomes of requests, which go when their clients expire"),
         (pending_bytes, "locks, prepared transactions and moves, which go when they end"),
         (cache_bytes, "results for retries and changes for watches, which go when space is short"),
     ];

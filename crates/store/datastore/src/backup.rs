@@ -4,7 +4,7 @@
 //! earlier one that caused it. So all groups stop changing for one common moment:
 //!
 //! ```text
-//!   ask who is up ─▶ Pause all ─▶ Resume all ─▶ prepared transactions ─▶ their records ─▶ keys
+//!   ask who is up ─▶ Pause all ─▶ Resume all ─▶ prepared transactions ─▶ their statuses ─▶ keys
 //! ```
 //!
 //! `Resume` is sent only after every `Pause` is answered. If each one succeeds, all groups were

@@ -146,8 +146,9 @@ impl Client {
         runner.finish().await;
         let ended = runner.task.into_id();
         if is_unknown || ended.is_err() {
-            // The id stays open for long, so the shards discard this client's later records only when a
-            // session is full. A new client id saves that memory, but nothing depends on getting one.
+            // The id stays open for long, so the shards discard this client's later statuses only
+            // when a session is full. A new client id saves that memory, but nothing depends on
+            // getting one.
             let store = self.store.clone();
             let renewal = async move {
                 let _ = store.replace_id(id.client).await;

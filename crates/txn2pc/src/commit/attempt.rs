@@ -1,9 +1,9 @@
 //! The life of a transaction's id: it stays open until every participant has the decision. Does no I/O.
 //!
 //! A shard forgets a transaction once the client has closed its id. Suppose that shard 1 has applied a
-//! commit and forgotten it, while shard 2 was down. Shard 2 returns with its yes vote, finds no record
-//! at shard 1, and aborts its half. So an [`Attempt`] owns the id, and gives it back only when no shard
-//! can have such a question any more.
+//! commit and forgotten it, while shard 2 was down. Shard 2 returns with its yes vote, finds no
+//! stored status at shard 1, and aborts its half. So an [`Attempt`] owns the id, and gives it back
+//! only when no shard can have such a question any more.
 //!
 //! ```text
 //!           deadline            abort_grace             finish_timeout

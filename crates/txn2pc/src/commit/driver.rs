@@ -12,8 +12,8 @@ use crate::{
 /// The end of an attempt whose client id has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientExpired {
-    /// If true, the shards have discarded their records, and the outcome is unknown. Otherwise the attempt
-    /// was not applied, and the client can retry under a new id.
+    /// If true, the shards have discarded their statuses, and the outcome is unknown. Otherwise the
+    /// attempt was not applied, and the client can retry under a new id.
     pub is_forgotten: bool,
 }
 
@@ -101,7 +101,7 @@ pub enum GlobalTxnStatus {
     Aborted,
     /// A participant has not voted yet or did not answer.
     Undecided,
-    /// No participant has a record, and none will accept a prepare.
+    /// No participant stores a status, and none will accept a prepare.
     Forgotten,
 }
 

@@ -6,7 +6,7 @@ use table::Timestamp;
 
 use super::{
     participant::Participant,
-    statuses::{Outcome, TxnRecord},
+    statuses::{Outcome, StoredStatus},
 };
 use crate::{
     command::Response,
@@ -33,8 +33,8 @@ impl Participant {
             return Response::ClientExpired;
         }
 
-        // A retry gets the recorded response, even if its keys are locked by now.
-        if let Some(response) = self.recorded_response(id, body, &shards) {
+        // A retry gets the stored response, even if its keys are locked by now.
+        if let Some(response) = self.response_to_duplicate(id, body, &shards) {
             return response;
         }
         if shards.iter().any(|shard| self.lacks_room(*shard, id, first_incomplete)) {
@@ -51,12 +51,12 @@ impl Participant {
             Err(reason) => Outcome::Aborted(reason),
         };
 
-        // Each shard keeps its own record, because the shards may migrate to different groups.
+        // Each shard keeps its own status, because the shards may migrate to different groups.
         for (shard, outcome) in shards.iter().zip(self.split_outcome(&outcome, body, &shards)) {
             self.update_served(*shard, |shard| {
                 shard.count_operation();
-                shard.attachment.records.close_below(id.client, first_incomplete);
-                shard.attachment.records.set(id, TxnRecord::finished(outcome, Vec::new()));
+                shard.attachment.statuses.close_below(id.client, first_incomplete);
+                shard.attachment.statuses.set(id, StoredStatus::finished(outcome, Vec::new()));
             });
         }
         Response::Outcome(outcome)
@@ -65,7 +65,7 @@ impl Participant {
     /// Returns the outcome of a large `Exec` that was already applied, so that a retry does not
     /// fill the log again. Small commands are not looked up: logging their rare retries costs less
     /// than a second search for every request.
-    pub(crate) fn recorded_outcome(&self, id: TxnId, body: &MiniTransaction) -> Option<Response> {
+    pub(crate) fn stored_outcome(&self, id: TxnId, body: &MiniTransaction) -> Option<Response> {
         if protocol::codec::size(body) <= net::limits::LARGE_FRAME as u64 {
             return None;
         }
@@ -75,7 +75,7 @@ impl Participant {
             return None;
         }
 
-        let response = self.recorded_response(id, body, &shards)?;
+        let response = self.response_to_duplicate(id, body, &shards)?;
         if matches!(response, Response::Outcome(_)) { Some(response) } else { None }
     }
 
@@ -98,19 +98,19 @@ impl Participant {
         }
     }
 
-    /// Returns whether any served shard that `body` touches has a record of request `id`.
-    pub(crate) fn has_record(&self, id: TxnId, body: &MiniTransaction) -> bool {
-        let is_recorded = |key: &Bytes| {
+    /// Returns whether any served shard that `body` touches stores a status for request `id`.
+    pub(crate) fn has_status(&self, id: TxnId, body: &MiniTransaction) -> bool {
+        let is_stored = |key: &Bytes| {
             self.group
                 .shard_for_key(key)
-                .is_some_and(|shard| shard.attachment.records.record(id).is_some())
+                .is_some_and(|shard| shard.attachment.statuses.get(id).is_some())
         };
-        body.keys().any(is_recorded)
+        body.keys().any(is_stored)
     }
 
-    /// Returns the recorded response if the request is a duplicate. Records migrate with their
+    /// Returns the stored response if the request is a duplicate. Statuses migrate with their
     /// shards, so this also finds requests that a previous owner executed.
-    fn recorded_response(
+    fn response_to_duplicate(
         &self,
         id: TxnId,
         body: &MiniTransaction,
@@ -120,14 +120,14 @@ impl Participant {
         let mut aborted = None;
         let mut is_closed = false;
         for shard in shards {
-            let records = &self.shard(*shard).attachment.records;
-            match records.record(id) {
-                Some(TxnRecord::Prepared) => return Some(Response::Undecided),
-                Some(TxnRecord::Finished { outcome: Outcome::Committed(results), .. }) => {
+            let statuses = &self.shard(*shard).attachment.statuses;
+            match statuses.get(id) {
+                Some(StoredStatus::Prepared) => return Some(Response::Undecided),
+                Some(StoredStatus::Finished { outcome: Outcome::Committed(results), .. }) => {
                     results_by_shard.insert(*shard, results.iter());
                 }
-                Some(TxnRecord::Finished { outcome, .. }) => aborted = Some(outcome.clone()),
-                None if records.is_closed(id) => is_closed = true,
+                Some(StoredStatus::Finished { outcome, .. }) => aborted = Some(outcome.clone()),
+                None if statuses.is_closed(id) => is_closed = true,
                 None => {}
             }
         }

@@ -8,7 +8,7 @@ use shardkv::{
 };
 use shardmaster::ExpiredClients;
 
-use super::{locks::Intent, statuses::TxnRecord, votes::ShardTxns};
+use super::{locks::Intent, statuses::StoredStatus, votes::ShardTxns};
 use crate::txn::TxnId;
 
 /// A part of the [`ShardTxns`] of a migrating shard.
@@ -17,7 +17,7 @@ pub enum ShardTxnsItem {
     /// A prepared transaction.
     Intent(TxnId, Intent),
     /// A part of a client's session.
-    Session(SessionItem<TxnRecord>),
+    Session(SessionItem<StoredStatus>),
 }
 
 impl Attachment for ShardTxns {
@@ -26,7 +26,7 @@ impl Attachment for ShardTxns {
     fn items(&self, skip: usize) -> impl Iterator<Item = ShardTxnsItem> {
         // The intents come first, so the sessions skip only what the intents have left of `skip`.
         let intents = self.intents.iter().skip(skip);
-        let sessions = self.records.sessions().items(skip.saturating_sub(self.intents.len()));
+        let sessions = self.statuses.sessions().items(skip.saturating_sub(self.intents.len()));
         intents
             .map(|(id, intent)| ShardTxnsItem::Intent(*id, intent.clone()))
             .chain(sessions.map(ShardTxnsItem::Session))
@@ -46,21 +46,21 @@ impl Attachment for ShardTxns {
                 self.locks.acquire(id, &intent);
                 self.intents.insert(id, intent);
             }
-            ShardTxnsItem::Session(item) => self.records.install(item),
+            ShardTxnsItem::Session(item) => self.statuses.install(item),
         }
     }
 
     fn close_requests(&mut self, client: ClientId, closed: &ClosedRequests) {
-        if self.records.sessions().get(client).is_some() {
-            self.records.close(client, closed);
+        if self.statuses.sessions().get(client).is_some() {
+            self.statuses.close(client, closed);
         }
     }
 
     fn expire_clients(&mut self, expired: ExpiredClients) {
-        self.records.expire(expired);
+        self.statuses.expire(expired);
     }
 
     fn overhead(&self) -> Overhead {
-        Overhead { pending_bytes: self.locks.memory_bytes() as u64, ..self.records.overhead() }
+        Overhead { pending_bytes: self.locks.memory_bytes() as u64, ..self.statuses.overhead() }
     }
 }

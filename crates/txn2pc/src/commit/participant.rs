@@ -91,7 +91,7 @@ impl Participant {
             let vote = self.update_served(shard, |state| {
                 state.count_operation();
                 let voter = &mut state.attachment;
-                voter.records.close_below(id.client, first_incomplete);
+                voter.statuses.close_below(id.client, first_incomplete);
                 match &mut intents {
                     Ok(intents) => voter.vote_yes(id, intents.next().expect("one for each shard")),
                     Err(reason) => voter.vote_no(id, reason.clone(), participants),
@@ -138,7 +138,7 @@ impl Participant {
 
     /// Makes the shard vote no, unless it has voted.
     ///
-    /// A recovery manager can force a vote even in a full session. That adds one record for a
+    /// A recovery manager can force a vote even in a full session. That adds one status for a
     /// transaction that is prepared in another shard, and so was admitted by the session there.
     /// Only the transaction's own client is told to make room first, because only that client can.
     pub(crate) fn force_vote(
@@ -155,9 +155,10 @@ impl Participant {
 
         let is_expired = self.group.is_expired(id.client);
         let force_vote = |shard: &mut Shard<ShardTxns>| {
-            // A group that is out of space logs no prepares, so nothing else would discard these records.
+            // A group that is out of space logs no prepares, so nothing else would discard these
+            // statuses.
             if !is_expired {
-                shard.attachment.records.close_below(id.client, first_incomplete);
+                shard.attachment.statuses.close_below(id.client, first_incomplete);
             }
             shard.attachment.force_vote(id, participants, is_expired)
         };
@@ -167,7 +168,7 @@ impl Participant {
         }
     }
 
-    /// Discards the served shards' records of decided transactions whose clients have expired.
+    /// Discards the served shards' statuses of decided transactions whose clients have expired.
     pub(crate) fn forget(&mut self, txns: Vec<(TxnId, ShardId)>) -> Response {
         for (id, shard) in txns {
             let is_expired = self.group.is_expired(id.client);
@@ -204,11 +205,12 @@ impl Participant {
         None
     }
 
-    /// Returns whether `shard` would need a new record for `id`, and the client's session there is full.
+    /// Returns whether `shard` would need a new status for `id`, and the client's session there is
+    /// full.
     pub(super) fn lacks_room(&self, shard: ShardId, id: TxnId, first_incomplete: SeqNum) -> bool {
         let Some(Shard { attachment: txns, .. }) = self.group.serving(shard) else { return false };
-        let Some(session) = txns.records.sessions().get(id.client) else { return false };
-        session.is_full(id.seq, first_incomplete, self.group.max_records())
+        let Some(session) = txns.statuses.sessions().get(id.client) else { return false };
+        session.is_full(id.seq, first_incomplete, self.group.max_responses())
             && txns.status(id, self.group.is_expired(id.client)) == TxnStatus::Absent
     }
 
@@ -315,9 +317,9 @@ impl Participant {
         update: impl FnOnce(&mut Shard<ShardTxns>) -> T,
     ) -> T {
         let updated = self.group.update_if_serving(shard, |shard| {
-            let before = shard.attachment.records.result_bytes();
+            let before = shard.attachment.statuses.result_bytes();
             let result = update(shard);
-            self.result_growth += shard.attachment.records.result_bytes().saturating_sub(before);
+            self.result_growth += shard.attachment.statuses.result_bytes().saturating_sub(before);
             result
         });
         updated.expect("the shard is served")

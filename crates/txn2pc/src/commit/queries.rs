@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use shardkv::{ClientId, ShardId};
 
-use super::{locks::Intent, participant::Participant, statuses::TxnRecord};
+use super::{locks::Intent, participant::Participant, statuses::StoredStatus};
 use crate::{
     command::{Decision, EarlierRead, PreparedTxn, QueryResult},
     txn::{Access, MAX_OPERATIONS, ReadResult, TxnId},
@@ -94,18 +94,18 @@ impl Participant {
         }
     }
 
-    /// Returns the shards of transaction `id`, if a served shard has a record of it.
+    /// Returns the shards of transaction `id`, if a served shard stores a status for it.
     pub(crate) fn participants(&self, id: TxnId) -> Option<Vec<ShardId>> {
         self.group.served_shards().find_map(|(shard_id, shard)| {
-            match shard.attachment.records.record(id)? {
-                TxnRecord::Prepared => {
+            match shard.attachment.statuses.get(id)? {
+                StoredStatus::Prepared => {
                     Some(shard.attachment.intents.get(&id)?.participants.clone())
                 }
-                // The record of an `Exec` lists no shards.
-                TxnRecord::Finished { participants, .. } if participants.is_empty() => {
+                // The status of an `Exec` lists no shards.
+                StoredStatus::Finished { participants, .. } if participants.is_empty() => {
                     Some(vec![shard_id])
                 }
-                TxnRecord::Finished { participants, .. } => Some(participants.clone()),
+                StoredStatus::Finished { participants, .. } => Some(participants.clone()),
             }
         })
     }
@@ -113,7 +113,7 @@ impl Participant {
     /// Returns the decisions still stored for expired clients. They can be discarded once every
     /// participant has applied them.
     ///
-    /// The list is one page, which begins behind the record `after`.
+    /// The list is one page, which begins behind the status `after`.
     pub(crate) fn orphaned_txns(&self, after: Option<(ShardId, TxnId)>) -> Vec<Decision> {
         let is_expired = |client: ClientId| self.group.is_expired(client);
         let mut orphans = Vec::new();
@@ -122,9 +122,9 @@ impl Participant {
                 continue;
             }
 
-            for (client, session) in state.attachment.records.sessions().select(is_expired) {
-                for (seq, record) in session.records() {
-                    let TxnRecord::Finished { outcome, participants, .. } = record else {
+            for (client, session) in state.attachment.statuses.sessions().select(is_expired) {
+                for (seq, status) in session.responses() {
+                    let StoredStatus::Finished { outcome, participants, .. } = status else {
                         continue;
                     };
                     let id = TxnId { client, seq: *seq };

@@ -1,7 +1,7 @@
 //! Resolves transactions whose coordinator has failed, or that are in a deadlock (`waiting/stuck.rs`). Does no I/O.
 //!
 //! The [`RecoveryManager`] at a group's leader starts a [`Resolver`] for each transaction that the
-//! scheduler reports as stuck. It also cleans up the records of expired clients. Votes never
+//! scheduler reports as stuck. It also cleans up the statuses of expired clients. Votes never
 //! change, so any number of resolvers can safely run alongside the coordinator.
 //!
 //! A resolver queries every participant and applies the first rule that matches:
@@ -16,8 +16,8 @@
 //! | none `Prepared` | forgotten |
 //! | some `Prepared`, the rest `ClientExpired` or `Closed` | recheck, then abort |
 //!
-//! In the last case, a shard without a record either never voted or has already forgotten the
-//! decision. Records are discarded only after every participant has applied the decision. So if a
+//! In the last case, a shard without a stored status either never voted or has already forgotten the
+//! decision. Statuses are discarded only after every participant has applied the decision. So if a
 //! shard is still `Prepared` when it is queried again, nothing was forgotten: the others never
 //! voted, and never will.
 
@@ -43,7 +43,7 @@ use crate::{
 
 /// The delay before a request that had no effect is sent again.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How often the leader looks for *orphans*: decided transactions whose records are still stored
+/// How often the leader looks for *orphans*: decided transactions whose statuses are still stored
 /// because their client has expired.
 const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -84,7 +84,7 @@ pub struct Resolver {
     statuses: BTreeMap<ShardId, TxnStatus>,
     /// Whether the prepared shards were queried a second time. See the module documentation.
     has_rechecked: bool,
-    /// Whether to discard the records after the decision is delivered.
+    /// Whether to discard the statuses after the decision is delivered.
     should_forget: bool,
     /// The conclusion from the `statuses`, or the decision that was known from the start.
     status: Option<GlobalTxnStatus>,
@@ -271,8 +271,9 @@ impl Resolver {
             return self.conclude(GlobalTxnStatus::Forgotten, by_owner);
         }
 
-        // Some shards are prepared, and the others have no record and refuse a prepare. Those may have
-        // forgotten a commit after the first shards answered, so the first shards are asked again.
+        // Some shards are prepared, and the others store no status and refuse a prepare. Those may
+        // have forgotten a commit after the first shards answered, so the first shards are asked
+        // again.
         if !self.has_rechecked {
             self.has_rechecked = true;
             return self.query_statuses(&prepared);
@@ -360,9 +361,10 @@ impl Resolver {
         Vec::new()
     }
 
-    /// Tells all participants to discard their records.
+    /// Tells all participants to discard their statuses.
     ///
-    /// A group that has not learned of the client's expiry keeps its record until a later orphan scan.
+    /// A group that has not learned of the client's expiry keeps its status until a later orphan
+    /// scan.
     fn send_forget(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let mut requests = Vec::new();
         for group_shards in by_owner(&self.participants) {
@@ -467,7 +469,7 @@ pub struct RecoveryManager {
     next_scan: Time,
     /// Whether the last scan found orphans, so that the next one should follow without delay.
     has_more_orphans: bool,
-    /// The last record listed. The next scan starts after it, because orphans with an unreachable
+    /// The last status listed. The next scan starts after it, because orphans with an unreachable
     /// participant stay stored and could otherwise fill every page.
     last_orphan: Option<(ShardId, TxnId)>,
     /// The latest event that is worth a line in a trace.

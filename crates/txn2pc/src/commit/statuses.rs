@@ -1,4 +1,5 @@
-//! A shard's record of each transaction, in [sessions](ShardSessions) like those of plain writes.
+//! The status that a shard stores for each transaction, in [sessions](ShardSessions) like those of
+//! plain writes.
 //!
 //! Votes and the outcomes of `Exec`s share one table, because a coordinator prepares or forces
 //! votes under the id of an `Exec` whose reply it lacks. With two tables, the transaction could be
@@ -23,12 +24,12 @@ use shardmaster::ExpiredClients;
 
 use crate::txn::{AbortReason, OpResult, ReadResult, TxnId};
 
-/// The number of a record's first results that are not bulky, unless they are values.
+/// The number of a status's first results that are not bulky, unless they are values.
 const MAX_SMALL_RESULTS: usize = 4;
-/// The memory of a record's entry in the index of bulky results, in bytes.
+/// The memory of a status's entry in the index of bulky results, in bytes.
 const INDEX_ENTRY_BYTES: usize = 64;
-/// The size up to which a record copies a value, in bytes. A table keeps a small value in one allocation with
-/// its key, all of which would stay in memory.
+/// The size up to which a status copies a value, in bytes. A table keeps a small value in one
+/// allocation with its key, all of which would stay in memory.
 const MAX_COPIED_VALUE_BYTES: usize = 1 << 10;
 
 /// Which of the two decisions ends a transaction.
@@ -65,9 +66,10 @@ impl Outcome {
     }
 }
 
-/// A shard's record of one request.
+/// What a shard stores about one request. A [`TxnStatus`](super::votes::TxnStatus) is derived from
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TxnRecord {
+pub enum StoredStatus {
     /// The shard voted yes and waits for the decision.
     Prepared,
     /// The request was committed or aborted.
@@ -77,20 +79,20 @@ pub enum TxnRecord {
         outcome: Outcome,
         /// All shards of a two-phase commit. Empty for a single-group request.
         participants: Vec<ShardId>,
-        /// The record's place in the order in which bulky results are discarded, lowest first. It
-        /// is stored here so that it migrates with the record.
+        /// The status's place in the order in which bulky results are discarded, lowest first. It
+        /// is stored here so that it migrates with the status.
         result_order: u64,
     },
 }
 
-impl TxnRecord {
-    /// Creates the record of a finished request. [`TxnRecords::set`] assigns its `result_order`.
+impl StoredStatus {
+    /// Creates the status of a finished request. [`StoredStatuses::set`] assigns its `result_order`.
     #[must_use]
     pub fn finished(outcome: Outcome, participants: Vec<ShardId>) -> Self {
         Self::Finished { outcome, participants, result_order: 0 }
     }
 
-    /// Returns the record's place in the order of bulky results and their memory, if it has any.
+    /// Returns the status's place in the order of bulky results and their memory, if it has any.
     fn bulky_results(&self) -> Option<(u64, usize)> {
         let Self::Finished { outcome: Outcome::Committed(results), result_order, .. } = self else {
             return None;
@@ -104,7 +106,7 @@ impl TxnRecord {
         Some((*result_order, INDEX_ENTRY_BYTES + bytes))
     }
 
-    /// Returns the memory that the record points to, without the bulky results.
+    /// Returns the memory that the status points to, without the bulky results.
     fn outcome_bytes(&self) -> usize {
         let Self::Finished { outcome, participants, .. } = self else { return 0 };
         let details = match outcome {
@@ -141,64 +143,65 @@ impl TxnRecord {
     }
 }
 
-/// The memory that the records point to, and an index of those that have bulky results.
+/// The memory that the statuses point to, and an index of those that have bulky results.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Contents {
     outcome_bytes: usize,
     result_bytes: usize,
-    /// The `result_order` and the id of each record that has bulky results.
+    /// The `result_order` and the id of each status that has bulky results.
     by_result_order: BTreeSet<(u64, TxnId)>,
 }
 
 impl Contents {
-    fn insert(&mut self, id: TxnId, record: &TxnRecord) {
-        self.outcome_bytes += record.outcome_bytes();
-        if let Some((order, bytes)) = record.bulky_results() {
+    fn insert(&mut self, id: TxnId, status: &StoredStatus) {
+        self.outcome_bytes += status.outcome_bytes();
+        if let Some((order, bytes)) = status.bulky_results() {
             self.by_result_order.insert((order, id));
             self.result_bytes += bytes;
         }
     }
 
-    fn remove(&mut self, id: TxnId, record: &TxnRecord) {
-        self.outcome_bytes -= record.outcome_bytes();
-        if let Some((order, bytes)) = record.bulky_results() {
+    fn remove(&mut self, id: TxnId, status: &StoredStatus) {
+        self.outcome_bytes -= status.outcome_bytes();
+        if let Some((order, bytes)) = status.bulky_results() {
             self.by_result_order.remove(&(order, id));
             self.result_bytes -= bytes;
         }
     }
 }
 
-/// The records of one shard.
+/// The statuses of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TxnRecords {
-    sessions: ShardSessions<TxnRecord>,
+pub struct StoredStatuses {
+    sessions: ShardSessions<StoredStatus>,
     contents: Contents,
 }
 
-impl TxnRecords {
-    /// Returns the records by client.
+impl StoredStatuses {
+    /// Returns the statuses by client.
     #[must_use]
-    pub fn sessions(&self) -> &ShardSessions<TxnRecord> {
+    pub fn sessions(&self) -> &ShardSessions<StoredStatus> {
         &self.sessions
     }
 
-    /// Returns the record of a transaction.
+    /// Returns the status of a transaction.
     #[must_use]
-    pub fn record(&self, id: TxnId) -> Option<&TxnRecord> {
-        self.sessions.record(id)
+    pub fn get(&self, id: TxnId) -> Option<&StoredStatus> {
+        self.sessions.response(id)
     }
 
     pub(crate) fn is_closed(&self, id: TxnId) -> bool {
         self.sessions.get(id.client).is_some_and(|session| session.is_closed(id.seq))
     }
 
-    /// Discards the records of closed requests. Prepared transactions are kept until they are decided.
+    /// Discards the statuses of closed requests. Prepared transactions are kept until they are
+    /// decided.
     pub fn close(&mut self, client: ClientId, closed: &ClosedRequests) {
         self.sessions.update(client, |session| {
-            // The closure says whether the record stays.
-            session.close(closed, |seq, record| {
-                self.contents.remove(TxnId { client, seq }, record);
-                *record == TxnRecord::Prepared
+            // The closure says whether the status stays.
+            session.close(closed, |seq, status| {
+                self.contents.remove(TxnId { client, seq }, status);
+                *status == StoredStatus::Prepared
             });
         });
     }
@@ -208,61 +211,62 @@ impl TxnRecords {
         self.close(client, &ClosedRequests::below(first_incomplete));
     }
 
-    /// Inserts or replaces the record of a transaction.
-    pub fn set(&mut self, id: TxnId, mut record: TxnRecord) {
+    /// Inserts or replaces the status of a transaction.
+    pub fn set(&mut self, id: TxnId, mut status: StoredStatus) {
         self.sessions.update(id.client, |session| {
             if let Some(old) = session.remove(id.seq) {
                 self.contents.remove(id, &old);
             }
             // The outcome of a request that the client has already closed is not needed.
-            if session.is_closed(id.seq) && record != TxnRecord::Prepared {
+            if session.is_closed(id.seq) && status != StoredStatus::Prepared {
                 return;
             }
 
-            if let TxnRecord::Finished { result_order, .. } = &mut record
+            if let StoredStatus::Finished { result_order, .. } = &mut status
                 && let Some((newest, _)) = self.contents.by_result_order.last()
             {
                 *result_order = newest.saturating_add(1);
             }
-            record.release_spare_memory();
-            self.contents.insert(id, &record);
-            session.insert(id.seq, record);
+            status.release_spare_memory();
+            self.contents.insert(id, &status);
+            session.insert(id.seq, status);
         });
     }
 
     pub(crate) fn remove(&mut self, id: TxnId) {
-        if let Some(record) = self.sessions.update(id.client, |session| session.remove(id.seq)) {
-            self.contents.remove(id, &record);
+        if let Some(status) = self.sessions.update(id.client, |session| session.remove(id.seq)) {
+            self.contents.remove(id, &status);
         }
     }
 
     /// Discards the outcomes of expired clients' `Exec`s.
     pub(crate) fn expire(&mut self, expired: ExpiredClients) {
-        // The closure says whether the record stays. Another shard may still ask for a vote or a decision.
-        self.sessions.expire(expired, |id, record| {
-            let TxnRecord::Finished { participants, .. } = record else { return true };
+        // The closure says whether the status stays. Another shard may still ask for a vote or a
+        // decision.
+        self.sessions.expire(expired, |id, status| {
+            let StoredStatus::Finished { participants, .. } = status else { return true };
             let is_of_exec = participants.is_empty();
             if is_of_exec {
-                self.contents.remove(id, record);
+                self.contents.remove(id, status);
             }
             !is_of_exec
         });
     }
 
     /// Adds an item from the shard's old owner.
-    pub(crate) fn install(&mut self, item: SessionItem<TxnRecord>) {
-        if let (client, _, Some((seq, ref record))) = item
-            && self.record(TxnId { client, seq }).is_none()
+    pub(crate) fn install(&mut self, item: SessionItem<StoredStatus>) {
+        if let (client, _, Some((seq, ref status))) = item
+            && self.get(TxnId { client, seq }).is_none()
         {
-            self.contents.insert(TxnId { client, seq }, record);
+            self.contents.insert(TxnId { client, seq }, status);
         }
         self.sessions.install(item);
     }
 
-    /// Returns an estimate of the memory of all records.
+    /// Returns an estimate of the memory of all statuses.
     pub(crate) fn overhead(&self) -> Overhead {
         Overhead {
-            record_bytes: (self.sessions.memory_bytes() + self.contents.outcome_bytes) as u64,
+            session_bytes: (self.sessions.memory_bytes() + self.contents.outcome_bytes) as u64,
             cache_bytes: self.result_bytes() as u64,
             pending_bytes: 0,
         }
@@ -281,11 +285,11 @@ impl TxnRecords {
             && let Some(&(_, id)) = self.contents.by_result_order.first()
         {
             self.sessions.update(id.client, |session| {
-                let mut record = session.remove(id.seq).expect("an indexed record exists");
-                self.contents.remove(id, &record);
-                record.discard_bulky_results();
-                self.contents.insert(id, &record);
-                session.insert(id.seq, record);
+                let mut status = session.remove(id.seq).expect("an indexed status exists");
+                self.contents.remove(id, &status);
+                status.discard_bulky_results();
+                self.contents.insert(id, &status);
+                session.insert(id.seq, status);
             });
         }
         before - self.contents.result_bytes

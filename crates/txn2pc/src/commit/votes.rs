@@ -4,7 +4,7 @@
 //!           vote yes             commit
 //!  Absent ───────────▶ Prepared ────────▶ Committed ─┐
 //!    │                    │ abort                    ├─▶ Closed or ClientExpired
-//!    │ vote no, or forced ▼                          │   (record discarded,
+//!    │ vote no, or forced ▼                          │   (status discarded,
 //!    └───────────────▶ Aborted ──────────────────────┘    late prepares refused)
 //! ```
 //!
@@ -25,7 +25,7 @@ use table::Write;
 
 use super::{
     locks::{Intent, KeyLocks},
-    statuses::{DecisionKind, Outcome, TxnRecord, TxnRecords},
+    statuses::{DecisionKind, Outcome, StoredStatus, StoredStatuses},
 };
 use crate::txn::{AbortReason, OpResult, TxnId};
 
@@ -50,7 +50,7 @@ pub enum Vote {
 /// A transaction's status in one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TxnStatus {
-    /// The shard has no record, and may still vote yes.
+    /// The shard stores nothing about the transaction, and may still vote yes.
     Absent,
     /// The shard voted yes and waits for the decision.
     Prepared,
@@ -58,10 +58,11 @@ pub enum TxnStatus {
     Committed,
     /// The shard voted no, perhaps by force, or applied an abort.
     Aborted,
-    /// The shard has no record and refuses a prepare, because the client id has expired.
+    /// The shard stores nothing about the transaction and refuses a prepare, because the client id
+    /// has expired.
     ClientExpired,
-    /// The shard has no record and refuses a prepare, because the client has closed the
-    /// transaction.
+    /// The shard stores nothing about the transaction and refuses a prepare, because the client has
+    /// closed the transaction.
     Closed,
     /// This group does not serve the shard.
     WrongGroup,
@@ -71,7 +72,7 @@ pub enum TxnStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardTxns {
     /// Each vote, and then the outcome.
-    pub records: TxnRecords,
+    pub statuses: StoredStatuses,
     /// The transactions that are prepared.
     pub intents: BTreeMap<TxnId, Intent>,
     /// The locks of the `intents`.
@@ -84,14 +85,14 @@ impl ShardTxns {
     /// Returns the status of transaction `id`.
     #[must_use]
     pub fn status(&self, id: TxnId, is_expired: bool) -> TxnStatus {
-        match self.records.record(id) {
-            Some(TxnRecord::Prepared) => TxnStatus::Prepared,
-            Some(TxnRecord::Finished { outcome, .. }) if outcome.is_committed() => {
+        match self.statuses.get(id) {
+            Some(StoredStatus::Prepared) => TxnStatus::Prepared,
+            Some(StoredStatus::Finished { outcome, .. }) if outcome.is_committed() => {
                 TxnStatus::Committed
             }
-            Some(TxnRecord::Finished { .. }) => TxnStatus::Aborted,
+            Some(StoredStatus::Finished { .. }) => TxnStatus::Aborted,
             None if is_expired => TxnStatus::ClientExpired,
-            None if self.records.is_closed(id) => TxnStatus::Closed,
+            None if self.statuses.is_closed(id) => TxnStatus::Closed,
             None => TxnStatus::Absent,
         }
     }
@@ -101,18 +102,18 @@ impl ShardTxns {
     /// The reply matches the [status](Self::status), with the results or the reason of the first vote.
     #[must_use]
     pub fn existing_vote(&self, id: TxnId, is_expired: bool) -> Option<Vote> {
-        Some(match self.records.record(id) {
-            Some(TxnRecord::Prepared) => Vote::Yes(
+        Some(match self.statuses.get(id) {
+            Some(StoredStatus::Prepared) => Vote::Yes(
                 self.intents.get(&id).map_or_else(Vec::new, |intent| intent.results.clone()),
             ),
-            Some(TxnRecord::Finished { outcome: Outcome::Committed(results), .. }) => {
+            Some(StoredStatus::Finished { outcome: Outcome::Committed(results), .. }) => {
                 Vote::Committed(results.clone())
             }
-            Some(TxnRecord::Finished { outcome: Outcome::Aborted(reason), .. }) => {
+            Some(StoredStatus::Finished { outcome: Outcome::Aborted(reason), .. }) => {
                 Vote::No(reason.clone())
             }
             None if is_expired => Vote::ClientExpired,
-            None if self.records.is_closed(id) => Vote::Closed,
+            None if self.statuses.is_closed(id) => Vote::Closed,
             None => return None,
         })
     }
@@ -122,7 +123,7 @@ impl ShardTxns {
         let results = intent.results.clone();
         self.locks.acquire(id, &intent);
         self.intents.insert(id, intent);
-        self.records.set(id, TxnRecord::Prepared);
+        self.statuses.set(id, StoredStatus::Prepared);
         Vote::Yes(results)
     }
 
@@ -190,17 +191,17 @@ impl ShardTxns {
         TxnStatus::Aborted
     }
 
-    /// Discards a decided transaction's record if its client has expired, which rules out a late
-    /// prepare. Returns whether no record remains.
+    /// Discards a decided transaction's status if its client has expired, which rules out a late
+    /// prepare. Returns whether no status remains.
     pub fn forget(&mut self, id: TxnId, is_expired: bool) -> bool {
-        if is_expired && matches!(self.records.record(id), Some(TxnRecord::Finished { .. })) {
-            self.records.remove(id);
+        if is_expired && matches!(self.statuses.get(id), Some(StoredStatus::Finished { .. })) {
+            self.statuses.remove(id);
         }
-        self.records.record(id).is_none()
+        self.statuses.get(id).is_none()
     }
 
-    /// Records the outcome, in place of any earlier record.
+    /// Records the outcome, in place of any earlier status.
     fn finish(&mut self, id: TxnId, outcome: Outcome, participants: &[ShardId]) {
-        self.records.set(id, TxnRecord::finished(outcome, participants.to_vec()));
+        self.statuses.set(id, StoredStatus::finished(outcome, participants.to_vec()));
     }
 }

@@ -34,7 +34,7 @@ pub fn append(key: &str, tail: &str) -> MiniTransaction {
     MiniTransaction::single(b(key), Op::Append(b(tail)))
 }
 
-/// Applies an `Exec` with `first_incomplete` 1, so that no record is discarded.
+/// Applies an `Exec` with `first_incomplete` 1, so that no status is discarded.
 pub fn exec(group: &mut Participant, id: TxnId, body: MiniTransaction) -> Response {
     group.apply(exec_command(id, 1, body))
 }

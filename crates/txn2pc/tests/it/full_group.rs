@@ -17,7 +17,7 @@ use txn2pc::{Command, Decision, Expiry, Op, Participant, ShardId};
 use crate::fixture::{Harness, body, exec_command, expire_below, id, prepare_command};
 
 const DATA_LIMIT_BYTES: u64 = 256 << 10;
-const ONE_RECORD_BYTES: u64 = 500;
+const ONE_STATUS_BYTES: u64 = 500;
 /// The client whose first transaction is prepared, and the one whose first has committed.
 const PREPARED: u64 = 1;
 const COMMITTED: u64 = 2;
@@ -143,15 +143,15 @@ fn each_priority_goes_on_when_the_lower_ones_have_used_up_their_share_of_the_res
     }
 
     let memory = leader.memory();
-    let bound = DATA_LIMIT_BYTES + memory.reserve_bytes() + ONE_RECORD_BYTES;
+    let bound = DATA_LIMIT_BYTES + memory.reserve_bytes() + ONE_STATUS_BYTES;
     assert!(memory.data_bytes <= bound, "{memory:?}");
 
     let participants = vec![ShardId(0)];
     let commit = Decision { id: id(PREPARED, 1), shard: ShardId(0), commit: true, participants };
-    assert!(leader.admits(&first_transaction()), "a retry that has a record is refused");
+    assert!(leader.admits(&first_transaction()), "a retry with a stored status is refused");
     assert!(leader.admits(&Command::Decide { decisions: vec![commit], can_wait: false }));
     assert!(leader.admits(&expire_below(leader.last_client + 1)));
-    assert!(leader.admits_new(by_priority[0]), "the expired records still count");
+    assert!(leader.admits_new(by_priority[0]), "the expired statuses still count");
 }
 
 #[test]

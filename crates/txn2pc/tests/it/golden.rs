@@ -17,7 +17,7 @@ use txn2pc::{
     AbortReason, Command, Compare, Decision, EarlierRead, Expiry, MiniTransaction, OldestTxn, Op,
     OpResult, Participant, PreparedTxn, Query, QueryResult, ReadResult, Response, ShardId,
     StartTimestamp, Token, Version,
-    commit::{TxnRecord, Vote},
+    commit::{StoredStatus, Vote},
     internals::ShardTxnsItem,
     layer::{Intent, Outcome, TxnStatus},
 };
@@ -100,9 +100,9 @@ fn statuses() -> Vec<TxnStatus> {
 
 fn items() -> Vec<ShardTxnsItem> {
     let participants = vec![ShardId(1), ShardId(300)];
-    let finished = |outcome| TxnRecord::finished(outcome, participants.clone());
-    let client = |record| {
-        ShardTxnsItem::Session((ClientId::lowest(300), ClosedRequests::below(SeqNum(2)), record))
+    let finished = |outcome| StoredStatus::finished(outcome, participants.clone());
+    let client = |status| {
+        ShardTxnsItem::Session((ClientId::lowest(300), ClosedRequests::below(SeqNum(2)), status))
     };
     let intent = Intent {
         participants: participants.clone(),
@@ -119,7 +119,7 @@ fn items() -> Vec<ShardTxnsItem> {
 
     vec![
         client(None),
-        client(Some((SeqNum(5), TxnRecord::Prepared))),
+        client(Some((SeqNum(5), StoredStatus::Prepared))),
         client(Some((SeqNum(5), finished(Outcome::Committed(op_results()))))),
         client(Some((SeqNum(5), finished(Outcome::Aborted(AbortReason::Preempted))))),
         ShardTxnsItem::Intent(id(300, 5), intent),

@@ -159,7 +159,7 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
 }
 
 #[test]
-fn largest_records_and_intents_fit_into_an_install() {
+fn largest_statuses_and_intents_fit_into_an_install() {
     let mut harness = Harness::new(1, &[1]);
     let group = harness.group(1);
     let keys = keys(MAX_OPERATIONS);
@@ -186,7 +186,7 @@ fn largest_records_and_intents_fit_into_an_install() {
 }
 
 #[test]
-fn longest_list_of_open_requests_and_a_large_record_each_fit_into_an_install() {
+fn longest_list_of_open_requests_and_a_large_status_each_fit_into_an_install() {
     let mut harness = Harness::new(1, &[1]);
     let group = harness.group(1);
     let read = id(1, 1);

@@ -42,7 +42,7 @@ fn transactions_survive_faults() {
 
 /// The limits and timeouts that the outages must reach, and what their clients must have done.
 const OUTAGE_PROBES: &[&str] = &[
-    "limit of records reached",
+    "limit of responses reached",
     "limit of results reached",
     "limit of resolvers reached",
     "limit of unfinished transactions reached",

@@ -57,13 +57,13 @@ async fn open_transaction_does_not_stop_others() {
     let client = cluster.txn_client(1);
     let open = client.begin();
     open.get_for_update("k").await.expect("the lock");
-    for _ in 0..=shardkv::Limits::DEFAULT.max_records / BATCH {
+    for _ in 0..=shardkv::Limits::DEFAULT.max_responses / BATCH {
         let appends = (0..BATCH).map(|_| client.txn(on_each_key(&["x"], Op::Append(b(".")))));
         assert_eq!(join_all(appends).await.into_iter().find_map(Result::err), None);
     }
     assert_eq!(
         open.get("x").await.expect("a read").expect("a value").len(),
-        shardkv::Limits::DEFAULT.max_records + BATCH
+        shardkv::Limits::DEFAULT.max_responses + BATCH
     );
     open.put("k", "late");
     open.commit().await.expect("the open transaction keeps its id");

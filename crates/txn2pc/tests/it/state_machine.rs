@@ -112,7 +112,7 @@ fn request_below_first_incomplete_is_refused() {
         group.apply(exec_command(id(1, seq), first_incomplete, append("1k", "x")))
     };
     assert!(is_committed(send(1, 1)) && is_committed(send(5, 2)));
-    assert_eq!(send(1, 1), Response::Closed, "the record was discarded");
+    assert_eq!(send(1, 1), Response::Closed, "the status was discarded");
     // Concurrent requests may arrive out of order.
     assert!(is_committed(send(3, 2)) && is_committed(send(6, 6)));
     assert_eq!(send(4, 2), Response::Closed, "closed before it arrived");
@@ -140,7 +140,7 @@ fn expired_client_is_refused_and_forgotten() {
             .shard_for_key(b"1k")
             .expect("served")
             .attachment
-            .records
+            .statuses
             .sessions()
             .iter()
             .count(),
@@ -237,7 +237,7 @@ fn multi_shard_request_is_atomic_and_deduplicated() {
 #[test]
 fn full_session_refuses_new_requests() {
     let mut group = group_with_all_shards(4);
-    let limit = shardkv::Limits::DEFAULT.max_records as u64;
+    let limit = shardkv::Limits::DEFAULT.max_responses as u64;
     for seq in 1..=limit {
         assert!(is_committed(exec(&mut group, id(1, seq), append("1k", "x"))));
     }
@@ -247,7 +247,7 @@ fn full_session_refuses_new_requests() {
     assert!(is_committed(group.apply(exec_command(id(1, limit + 1), 2, append("1k", "x")))));
     assert_eq!(
         value(&group, "1k").map(|value| value.len()),
-        Some(shardkv::Limits::DEFAULT.max_records + 2)
+        Some(shardkv::Limits::DEFAULT.max_responses + 2)
     );
 }
 
@@ -434,10 +434,11 @@ fn forced_vote_blocks_prepare_and_is_kept_until_expiry() {
     assert_eq!(prepare(&mut group, txn, &ops, &[0, 2]), all_expired);
 }
 
-/// Returns a group in which client 1 has a full session in shard 0, and no record of requests 1 and 2.
+/// Returns a group in which client 1 has a full session in shard 0, and no stored status for
+/// requests 1 and 2.
 fn group_with_full_session() -> Participant {
     let mut group = group_with_all_shards(4);
-    let full = 2 + shardkv::Limits::DEFAULT.max_records as u64;
+    let full = 2 + shardkv::Limits::DEFAULT.max_responses as u64;
     let later = |seq| exec_command(id(1, seq), 1, MiniTransaction::single(b("0k"), Op::Get));
     for seq in 3..=full {
         assert!(matches!(group.apply(later(seq)), Response::Outcome(_)));

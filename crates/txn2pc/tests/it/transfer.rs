@@ -122,7 +122,7 @@ fn client_expiry_migrates_with_shard() {
     harness.group(1).apply(expire_below(2));
     harness.assign(0, 2);
     harness.finish_migrations();
-    // The record is discarded, so only the expiry prevents a second append.
+    // The status is discarded, so only the expiry prevents a second append.
     assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "x")), Response::ClientExpired);
     assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
 }

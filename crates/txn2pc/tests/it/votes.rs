@@ -59,7 +59,7 @@ fn expired_or_closed_transaction_keeps_its_vote_but_gets_no_new_one() {
     let unknown = id(1, 2);
     assert_eq!(votes.existing_vote(unknown, LIVE), None);
     assert_eq!(votes.existing_vote(unknown, EXPIRED), Some(Vote::ClientExpired));
-    votes.records.close_below(TXN.client, SeqNum(3));
+    votes.statuses.close_below(TXN.client, SeqNum(3));
     assert_eq!(votes.existing_vote(unknown, LIVE), Some(Vote::Closed));
     assert_eq!(votes.existing_vote(TXN, EXPIRED), Some(Vote::Yes(intent().results)));
 }
@@ -85,7 +85,7 @@ fn decision_is_final_and_unlocks_and_only_a_commit_writes() {
 fn decision_with_wrong_participants_is_ignored() {
     let mut votes = prepared();
     assert_eq!(votes.decide(TXN, Commit, &SHARDS[..1], LIVE), (TxnStatus::Prepared, vec![]));
-    simulator::assert_same!(votes, prepared(), "the record, the intent or the lock has changed");
+    simulator::assert_same!(votes, prepared(), "the status, the intent or the lock has changed");
 }
 
 #[test]
@@ -99,9 +99,9 @@ fn forced_vote_is_a_no_only_if_the_transaction_is_absent() {
 }
 
 #[test]
-fn forced_vote_succeeds_however_many_records_the_client_has() {
+fn forced_vote_succeeds_however_many_statuses_the_client_has() {
     let mut votes = ShardTxns::default();
-    let mut seqs = 1..4 * shardkv::Limits::DEFAULT.max_records as u64;
+    let mut seqs = 1..4 * shardkv::Limits::DEFAULT.max_responses as u64;
     assert!(seqs.all(|seq| votes.force_vote(id(1, seq), SHARDS, LIVE) == TxnStatus::Aborted));
 }
 

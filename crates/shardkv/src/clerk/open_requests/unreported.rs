@@ -1,9 +1,9 @@
 //! Tells the shards of finished requests when no later request will. Does no I/O.
 //!
 //! A shard normally learns from a client's next request that the earlier ones are closed. In two cases it
-//! does not, and would keep their records until the client id expires: the client has become *idle*, or one
-//! old request *holds back* its `first_incomplete`. So the client checks at intervals, and then sends a
-//! [`CloseRequest`]. A busy client whose requests all end sends none.
+//! does not, and would keep their stored responses until the client id expires: the client has
+//! become *idle*, or one old request *holds back* its `first_incomplete`. So the client checks at
+//! intervals, and then sends a [`CloseRequest`]. A busy client whose requests all end sends none.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use shardmaster::ShardId;
 use super::OpenRequests;
 use crate::{command::CloseRequest, session::RequestId};
 
-/// The finished requests whose records the shards may still keep.
+/// The finished requests whose responses the shards may still keep.
 #[derive(Debug, Default)]
 pub(super) struct Unreported {
     by_client: BTreeMap<ClientId, Finished>,

@@ -142,9 +142,9 @@ fn dead_group_stops_store_only_if_shards_are_unserved() {
 
 #[test]
 fn memory_of_a_full_node_is_explained_once_a_quarter_of_the_reserve_is_not_keys() {
-    let describe = |record_bytes| {
+    let describe = |session_bytes| {
         health::describe_overhead(MemoryUse {
-            overhead: Overhead { record_bytes, ..Overhead::default() },
+            overhead: Overhead { session_bytes, ..Overhead::default() },
             data_bytes: 128 << 20,
             data_limit_bytes: 128 << 20,
             ..MemoryUse::default()
@@ -156,8 +156,8 @@ fn memory_of_a_full_node_is_explained_once_a_quarter_of_the_reserve_is_not_keys(
 
 #[test]
 fn memory_is_explained_only_if_much_of_it_is_not_keys() {
-    let describe = |record_bytes, pending_bytes, cache_bytes| {
-        let overhead = Overhead { record_bytes, pending_bytes, cache_bytes };
+    let describe = |session_bytes, pending_bytes, cache_bytes| {
+        let overhead = Overhead { session_bytes, pending_bytes, cache_bytes };
         let memory = MemoryUse { overhead, data_limit_bytes: 100 << 20, ..MemoryUse::default() };
         health::describe_overhead(memory)
     };

@@ -180,7 +180,7 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
     }
     assert!(started.elapsed() < Duration::from_millis(500), "a lock has outlived its transaction");
     assert!(commands().await < before + 5, "a refusal within one group needs no command");
-    for _ in 0..2 * shardkv::Limits::DEFAULT.max_records + 10 {
+    for _ in 0..2 * shardkv::Limits::DEFAULT.max_responses + 10 {
         assert_refused(&[&full, &other]).await;
     }
 }

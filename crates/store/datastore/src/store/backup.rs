@@ -263,7 +263,7 @@ fn read_image(shard: &Shard<ShardTxns>, query: ImageQuery) -> BackupReply {
             )
         }
         ImageQuery::Committed(mut txns) => {
-            let is_expired = false; // It matters only for a transaction without a record.
+            let is_expired = false; // It matters only for a transaction without a stored status.
             txns.retain(|id| shard.attachment.status(*id, is_expired) == TxnStatus::Committed);
             BackupReply::Committed(txns)
         }

@@ -162,7 +162,7 @@ fn outcomes_and_results_are_counted_until_they_expire() {
 }
 
 #[test]
-fn values_and_keys_that_only_a_record_keeps_are_counted() {
+fn values_and_keys_that_only_a_status_keeps_are_counted() {
     let long_key = "0".repeat(table::MAX_KEY);
     for bytes in [1, 5000] {
         let overwrite = Op::Put(vec![b'v'; bytes].into());

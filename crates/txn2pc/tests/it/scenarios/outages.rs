@@ -88,7 +88,7 @@ fn commit_is_kept_for_a_silent_group_while_its_client_goes_on_writing() {
             cluster.stop_group(gid);
         }
         cluster.run_for(Limits::DEFAULT.finish_timeout + Duration::from_secs(1));
-        for _ in 0..shardkv::Limits::DEFAULT.max_records + 10 {
+        for _ in 0..shardkv::Limits::DEFAULT.max_responses + 10 {
             assert_eq!(write(&mut cluster, client, &["2 later"]), Ok(()));
         }
         cluster.world.system.kill_client(client, |_| true);
@@ -260,7 +260,7 @@ fn transaction_without_any_time_left_is_not_sent() {
     });
 }
 
-/// A store that is restored from a backup has the writes of the old store, but none of its records.
+/// A store that is restored from a backup has the writes of the old store, but none of its statuses.
 #[test]
 fn only_a_transaction_under_an_id_of_this_store_is_resolved_as_aborted() {
     scenario(1, |seed| {

@@ -13,7 +13,7 @@ impl StoreLimits {
     /// Draws small values for about half of the sizes, and for `short_rate` per mille of the timeouts.
     /// The others stay as they are. No short timeout exceeds two seconds.
     pub(super) fn shrink(&mut self, rng: &mut Rng, short_rate: u64) {
-        size(&mut self.shardkv.max_records, 1, rng);
+        size(&mut self.shardkv.max_responses, 1, rng);
         size(&mut self.shardkv.max_chunk_bytes, 256, rng);
         size(&mut self.shardkv.max_waiting_calls, 2, rng);
 
@@ -71,7 +71,7 @@ impl ShardedStore {
         #[cfg(feature = "txn2pc")]
         let is_full = is_full || *bytes == txn2pc::Response::SessionFull.to_bytes();
         if request.is_command && is_full {
-            self.probes.hit("limit of records reached");
+            self.probes.hit("limit of responses reached");
         }
     }
 

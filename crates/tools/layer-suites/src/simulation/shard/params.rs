@@ -158,7 +158,7 @@ impl Params {
             heap_meter,
         });
         self.limits.txn2pc.max_result_bytes = (16 << 10) << rng.below(5);
-        // A crashed client leaves its records behind.
+        // A crashed client leaves its stored responses behind.
         self.txn_crash_rate = [20, 100, 300][rng.below(3) as usize];
         if put_rate == 0 {
             // Without data, only the results of crashed clients can fill the memory. Their own limit must

@@ -242,9 +242,9 @@ impl LayerPresenter for Shardkv {
 fn write_effect(step: &Step<'_, Node>, write: &WriteRequest, label: &Label) -> Option<Effect> {
     let line = session_text(write.id);
     let seq = write.id.seq.0;
-    let has_record =
+    let has_response =
         |view: &NodeView| view.shards.iter().any(|shard| shard.sessions.contains(&line));
-    let clause = match (has_record(step.before), has_record(step.after)) {
+    let clause = match (has_response(step.before), has_response(step.after)) {
         (false, true) => format!("applies “{}” as request {seq}", label.text),
         (true, _) if step.before.shards == step.after.shards => {
             format!("finds request {seq} in the session")
@@ -466,7 +466,7 @@ fn shard_view(
     attachment: &dyn Any,
 ) -> ShardView {
     let latest = sessions.iter().filter_map(|(client, session)| {
-        let (seq, _) = session.records().last()?;
+        let (seq, _) = session.responses().last()?;
         Some(RequestId { client, seq: *seq })
     });
     ShardView {

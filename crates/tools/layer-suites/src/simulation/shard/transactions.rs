@@ -23,7 +23,8 @@ use simulator::{CheckResult, ClusterView, World};
 use table::Version;
 use tokio::sync::mpsc;
 use txn2pc::{
-    Command, OpResult, Participant, TxnId, commit::TxnRecord, layer::Outcome, server::run_recovery,
+    Command, OpResult, Participant, TxnId, commit::StoredStatus, layer::Outcome,
+    server::run_recovery,
 };
 
 use super::{
@@ -240,9 +241,9 @@ impl ShardedStore {
 
 fn has_discarded_results(participant: &Participant) -> bool {
     let shards = participant.group().served_shards();
-    let sessions = shards.flat_map(|(_, shard)| shard.attachment.records.sessions().iter());
-    sessions.flat_map(|(_, session)| session.records()).any(|(_, record)| match record {
-        TxnRecord::Finished { outcome: Outcome::Committed(results), .. } => {
+    let sessions = shards.flat_map(|(_, shard)| shard.attachment.statuses.sessions().iter());
+    sessions.flat_map(|(_, session)| session.responses()).any(|(_, status)| match status {
+        StoredStatus::Finished { outcome: Outcome::Committed(results), .. } => {
             results.contains(&OpResult::Discarded)
         }
         _ => false,

@@ -102,7 +102,7 @@ pub struct Installed {
 pub struct Transfers {
     pub frozen: Vec<Frozen>,
     pub installed: Vec<Installed>,
-    /// The writes whose session records arrived with a shard.
+    /// The writes whose stored responses arrived with a shard.
     migrated_requests: BTreeSet<RequestId>,
     /// The number of retries of `migrated_requests` at this group.
     pub retries_after_migration: u64,
@@ -142,7 +142,7 @@ impl<M: GroupMachine> Observed<M> {
                 is_compared: Cell::new(false),
             });
             for (client, session) in served.sessions().iter() {
-                for (seq, _) in session.records() {
+                for (seq, _) in session.responses() {
                     self.transfers.migrated_requests.insert(RequestId { client, seq: *seq });
                 }
             }

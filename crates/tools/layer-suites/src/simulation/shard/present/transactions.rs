@@ -7,7 +7,7 @@ use paxosrsm::Codec;
 use simulator::observation::{Effect, Label, LockView, NodeView, Step, Tone, VoteView};
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Query, QueryResult, Response, TxnId,
-    commit::{TxnRecord, Vote},
+    commit::{StoredStatus, Vote},
     layer::{Outcome, ShardTxns, TxnStatus},
 };
 
@@ -125,9 +125,9 @@ impl LayerPresenter for Txn2pc {
 
     fn votes(&self, attachment: &dyn Any) -> Vec<VoteView> {
         let Some(txns) = attachment.downcast_ref::<ShardTxns>() else { return Vec::new() };
-        let decided = txns.records.sessions().iter().filter_map(|(client, session)| {
-            let (seq, TxnRecord::Finished { outcome, participants, .. }) =
-                session.records().last()?
+        let decided = txns.statuses.sessions().iter().filter_map(|(client, session)| {
+            let (seq, StoredStatus::Finished { outcome, participants, .. }) =
+                session.responses().last()?
             else {
                 return None;
             };
