@@ -3,7 +3,7 @@
 //! It times expiry, holds watches and reads of due keys, and ends a backup whose client is silent.
 //! Everything else goes to the [`TxnScheduler`].
 
-mod due_reads;
+mod expired_reads;
 mod expiry;
 
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::{
     },
     watch::Watchers,
 };
-use due_reads::{DueReads, cut_page, due_keys};
+use expired_reads::{DueReads, cut_page, due_keys};
 use expiry::ExpiryTimer;
 
 /// The time after which the leader proposes the end of a backup again.

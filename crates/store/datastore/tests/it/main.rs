@@ -6,7 +6,7 @@ mod fixture;
 
 // Listing, expiry, watches and backups, without a network
 mod backup;
-mod due_reads;
+mod expired_reads;
 mod expiry;
 mod history;
 mod hooks;
