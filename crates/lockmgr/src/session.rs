@@ -172,8 +172,8 @@ impl Shared {
         // Wait up to a whole lease: a reply within that time still extends `valid_until`.
         let timeout = self.lease.max(BACKGROUND_TIMEOUT);
         while !self.status.borrow().is_expired {
-            let due = self.status.borrow().valid_until - self.lease * 2 / 3;
-            sleep_until(due).await;
+            let deadline = self.status.borrow().valid_until - self.lease * 2 / 3;
+            sleep_until(deadline).await;
             if self.renew(&mut client, timeout).await.is_err() {
                 sleep(BACKGROUND_RETRY_INTERVAL).await;
             }

@@ -56,7 +56,7 @@ impl Table {
 
     /// Fires the timers due at `now`: lease expiries, timeouts, lock delays and deadlock searches.
     pub fn advance(&mut self, now: Time, events: &mut Vec<LockEvent>) {
-        while self.deadline().is_some_and(|due| due <= now) {
+        while self.deadline().is_some_and(|deadline| deadline <= now) {
             for command in self.timers.fire(&self.state, now) {
                 self.execute(now, &command, events);
             }

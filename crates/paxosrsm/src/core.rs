@@ -84,7 +84,7 @@ pub struct Replica<C> {
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
     /// The time at which to stop waiting for the replies of former leaders.
-    forwards_due: Option<Time>,
+    forwards_deadline: Option<Time>,
     read_queue: ReadQueue,
     local_reads: LocalReads,
     space: SpaceState,
@@ -384,7 +384,7 @@ impl<C: Consensus> Replica<C> {
             comparison: Comparison::new(applied_hash),
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
-            forwards_due: None,
+            forwards_deadline: None,
             read_queue: ReadQueue::default(),
             local_reads: LocalReads::default(),
             space: SpaceState::default(),
@@ -558,7 +558,7 @@ impl<C: Consensus> Replica<C> {
         self.snapshots.paused_until.take_if(|until| *until <= now);
         self.compact_if_due(now, fx);
 
-        if self.forwards_due.take_if(|due| *due <= now).is_some() {
+        if self.forwards_deadline.take_if(|deadline| *deadline <= now).is_some() {
             self.abandon_old_forwards(now, fx);
         }
 
@@ -616,8 +616,8 @@ impl<C: Consensus> Core for Replica<C> {
             self.consensus.deadline(),
             self.backlog.paused_until,
             self.application.deadline(),
-            self.scheduled.due,
-            self.forwards_due,
+            self.scheduled.deadline,
+            self.forwards_deadline,
             self.snapshots.deadline(),
         ];
         deadlines.into_iter().flatten().min()

@@ -385,7 +385,7 @@ impl TxnScheduler {
         if cx.now.group.is_some() {
             self.timestamps.expect_time(cx.now);
         }
-        if self.next_sweep.is_some_and(|due| due <= cx.now.local) {
+        if self.next_sweep.is_some_and(|deadline| deadline <= cx.now.local) {
             self.sweep(cx);
         }
 

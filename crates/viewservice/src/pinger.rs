@@ -27,7 +27,7 @@ pub struct Pinger {
     inherited: Vec<Incarnation>,
     incarnation: Option<Incarnation>,
     /// The time of the next request, unless one is in flight.
-    next_due: Time,
+    next_ping_at: Time,
     in_flight: Option<InFlight>,
 }
 
@@ -69,18 +69,18 @@ impl Pinger {
     /// [`Ping::inherited`].
     #[must_use]
     pub fn new(node: NodeId, addr: String, inherited: Vec<Incarnation>) -> Self {
-        Self { node, addr, inherited, incarnation: None, next_due: Time::ZERO, in_flight: None }
+        Self { node, addr, inherited, incarnation: None, next_ping_at: Time::ZERO, in_flight: None }
     }
 
     /// Returns the time at which [`poll`](Self::poll) must be called next.
     #[must_use]
     pub fn deadline(&self) -> Time {
-        self.in_flight.map_or(self.next_due, |call| call.expires_at)
+        self.in_flight.map_or(self.next_ping_at, |call| call.expires_at)
     }
 
     /// Makes the next ping due as soon as no call is in flight.
     pub fn ping_soon(&mut self) {
-        self.next_due = Time::ZERO;
+        self.next_ping_at = Time::ZERO;
     }
 
     /// Returns the request to send now, if any: a [`Join`] until the server has an incarnation,
@@ -98,8 +98,8 @@ impl Pinger {
             return None;
         }
 
-        self.next_due = now.plus(PING_INTERVAL);
-        self.in_flight = Some(InFlight { call: None, expires_at: self.next_due });
+        self.next_ping_at = now.plus(PING_INTERVAL);
+        self.in_flight = Some(InFlight { call: None, expires_at: self.next_ping_at });
 
         let Some(member) = self.member() else {
             return Some(Request::Join(Join { node: self.node }));

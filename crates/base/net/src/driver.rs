@@ -233,7 +233,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 has_input = true;
             }
 
-            if self.node.deadline().is_some_and(|due| due <= now) {
+            if self.node.deadline().is_some_and(|deadline| deadline <= now) {
                 self.node.wake(now);
                 has_input = true;
             }

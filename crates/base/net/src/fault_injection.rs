@@ -371,23 +371,24 @@ struct DelayQueue {
 
 struct Chunk {
     /// The time at which the bytes arrive.
-    due: Instant,
+    arrival: Instant,
     bytes: Bytes,
 }
 
 impl DelayQueue {
-    fn push(&mut self, due: Instant, bytes: Bytes) {
+    fn push(&mut self, arrival: Instant, bytes: Bytes) {
         self.queued_bytes += bytes.len();
-        self.chunks.push_back(Chunk { due, bytes });
+        self.chunks.push_back(Chunk { arrival, bytes });
     }
 
     /// Returns the first chunk once it is due. Registers no waker if the queue is empty.
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<&mut Bytes> {
-        let Some(Chunk { due, bytes }) = self.chunks.front_mut() else { return Poll::Pending };
-        if *due > Instant::now() {
-            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(*due)));
-            if timer.deadline() != *due {
-                timer.as_mut().reset(*due);
+        let Some(Chunk { arrival, bytes }) = self.chunks.front_mut() else { return Poll::Pending };
+        if *arrival > Instant::now() {
+            let timer =
+                self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(*arrival)));
+            if timer.deadline() != *arrival {
+                timer.as_mut().reset(*arrival);
             }
             ready!(timer.as_mut().poll(cx));
         }
@@ -517,8 +518,8 @@ impl AsyncWrite for FaultyStream {
         if self.send_queue.queued_bytes >= MAX_BYTES_IN_TRANSIT {
             ready!(self.poll_deliver(cx))?;
         }
-        let due = self.outbound.transmit(bytes.len());
-        self.send_queue.push(due, Bytes::copy_from_slice(bytes));
+        let arrival = self.outbound.transmit(bytes.len());
+        self.send_queue.push(arrival, Bytes::copy_from_slice(bytes));
         Poll::Ready(Ok(bytes.len()))
     }
 

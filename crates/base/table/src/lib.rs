@@ -17,7 +17,7 @@
 //! original, so a snapshot needs no pause. There is no I/O, clock or consensus here.
 //!
 //! `scan.rs` lists a range of keys. A table also stores a deadline for each key (`deadline.rs`) and,
-//! on request, its latest changes (`history.rs`). The caller deletes the keys that are due, and trims
+//! on request, its latest changes (`history.rs`). The caller deletes the expired keys, and trims
 //! the history. Only `entries.rs` knows how keys lie in memory.
 
 #![deny(clippy::disallowed_methods)]
@@ -98,7 +98,7 @@ pub struct Table {
     last_deletion: Version,
     /// The keys that expire, by deadline.
     #[serde(deserialize_with = "read_collection::<_, (Timestamp, Bytes), _>")]
-    due: OrdSet<(Timestamp, Bytes)>,
+    by_deadline: OrdSet<(Timestamp, Bytes)>,
     /// `None` until [`start_history`](Self::start_history).
     history: Option<History>,
 }
@@ -201,7 +201,7 @@ impl Table {
 
     /// Returns the keys that expire, earliest deadline first.
     pub fn deadlines(&self) -> impl Iterator<Item = &(Timestamp, Bytes)> {
-        self.due.iter()
+        self.by_deadline.iter()
     }
 
     fn insert(&mut self, key: &[u8], entry: Entry) {
@@ -219,7 +219,7 @@ impl Table {
         Some(old)
     }
 
-    /// Updates `due` after the deadline of `key` has changed from `old` to `new`.
+    /// Updates `by_deadline` after the deadline of `key` has changed from `old` to `new`.
     fn move_deadline(&mut self, key: &[u8], old: Option<Timestamp>, new: Option<Timestamp>) {
         if old == new {
             return;
@@ -227,10 +227,10 @@ impl Table {
 
         let key = Bytes::copy_from_slice(key);
         if let Some(old) = old {
-            self.due.remove(&(old, key.clone()));
+            self.by_deadline.remove(&(old, key.clone()));
         }
         if let Some(new) = new {
-            self.due.insert((new, key));
+            self.by_deadline.insert((new, key));
         }
     }
 }

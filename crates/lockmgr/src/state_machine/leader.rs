@@ -106,14 +106,14 @@ impl Scheduler<LockStateMachine> for LockScheduler {
     fn deadline(&self) -> Option<Time> {
         let for_role = match &self.role {
             Role::Follower => None,
-            Role::Starting(due) => Some(*due),
+            Role::Starting(deadline) => Some(*deadline),
             Role::Active { timers, .. } => {
                 // Tick regularly, so that an idle leader is not mistaken for a paused one.
                 let tick = self.now.plus(MAX_PAUSE / 4);
-                Some(timers.deadline().map_or(tick, |due| due.min(tick)))
+                Some(timers.deadline().map_or(tick, |deadline| deadline.min(tick)))
             }
         };
-        let for_polls = self.poll_deadlines.first().map(|(due, _)| *due);
+        let for_polls = self.poll_deadlines.first().map(|(deadline, _)| *deadline);
 
         let earliest = [for_role, for_polls].into_iter().flatten().min()?;
         Some(earliest.max(self.now.plus(MIN_TICK_DELAY)))
@@ -148,13 +148,13 @@ impl LockScheduler {
         }
 
         // A proposal may be lost, so the leader repeats `NewEpoch` until the entry is applied.
-        if matches!(self.role, Role::Starting(due) if due <= now) {
+        if matches!(self.role, Role::Starting(deadline) if deadline <= now) {
             self.role = Role::Starting(now.plus(RETRY_INTERVAL));
             out.push(Action::Notify(LogEntry::NewEpoch(machine.state.policy()).to_bytes()));
         }
 
-        while let Some(&(due, locker)) = self.poll_deadlines.first()
-            && due <= now
+        while let Some(&(deadline, locker)) = self.poll_deadlines.first()
+            && deadline <= now
         {
             self.end_poll(locker, out);
         }

@@ -110,7 +110,7 @@ impl Timers {
     /// Returns the time at which to call [`fire`](Self::fire).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        self.by_deadline.first().map(|(due, _)| *due)
+        self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
     /// Restarts the locker's lease. Returns false, and does nothing, if its timer has fired.
@@ -161,15 +161,15 @@ impl Timers {
 
         // A timer that fires is set again, in case its command never reaches the log.
         let fire_if_due = |timer: &mut Option<Time>| {
-            let is_due = timer.is_some_and(|due| due <= now);
+            let is_due = timer.is_some_and(|deadline| deadline <= now);
             if is_due {
                 *timer = Some(now.plus(RETRY_INTERVAL));
             }
             is_due
         };
 
-        while let Some(&(due, locker)) = self.by_deadline.first()
-            && due <= now
+        while let Some(&(deadline, locker)) = self.by_deadline.first()
+            && deadline <= now
             && expired.len() + commands.len() < MAX_FIRED
         {
             let mut deadlines = self.lockers[&locker];
@@ -232,14 +232,14 @@ impl Timers {
     /// Replaces the locker's deadlines. A locker without a deadline is forgotten.
     fn set(&mut self, locker: Locker, deadlines: Deadlines) {
         if let Some(old) = self.lockers.remove(&locker)
-            && let Some(due) = old.earliest()
+            && let Some(deadline) = old.earliest()
         {
-            self.by_deadline.remove(&(due, locker));
+            self.by_deadline.remove(&(deadline, locker));
         }
 
-        if let Some(due) = deadlines.earliest() {
+        if let Some(deadline) = deadlines.earliest() {
             self.lockers.insert(locker, deadlines);
-            self.by_deadline.insert((due, locker));
+            self.by_deadline.insert((deadline, locker));
         }
     }
 }

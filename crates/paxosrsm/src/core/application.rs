@@ -236,7 +236,8 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn wake(&mut self, now: Now, out: &mut Vec<Action>) {
         // The driver passes one time to a whole batch of requests, which needs only one `Wake`.
-        let is_due = now != self.now || self.deadline().is_some_and(|due| due <= now.local);
+        let is_due =
+            now != self.now || self.deadline().is_some_and(|deadline| deadline <= now.local);
         self.now = now;
         if is_due && self.machine.is_some() {
             self.step(Event::Wake, out);

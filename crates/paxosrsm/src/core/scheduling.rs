@@ -25,7 +25,7 @@ pub(super) struct Scheduled {
     /// The actions that wait for the end of the step.
     later: VecDeque<Action>,
     /// The time at which to run the requests that `defer_scheduled` has postponed.
-    pub(super) due: Option<Time>,
+    pub(super) deadline: Option<Time>,
 }
 
 impl<C: Consensus> Replica<C> {
@@ -104,7 +104,7 @@ impl<C: Consensus> Replica<C> {
         {
             self.latest_leader = Some(leader);
             self.leader_changes += 1;
-            self.forwards_due =
+            self.forwards_deadline =
                 if self.forwarded.is_empty() { None } else { Some(now.plus(OLD_LEADER_GRACE)) };
         }
 
@@ -119,7 +119,7 @@ impl<C: Consensus> Replica<C> {
     /// Runs the actions that have waited for the end of the step. They can cause further ones.
     pub(super) fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(now, fx);
-        self.scheduled.due = None;
+        self.scheduled.deadline = None;
         while let Some(action) = self.scheduled.later.pop_front() {
             match action {
                 Action::Propose(request) | Action::Read(request) if !self.is_leader() => {
@@ -140,7 +140,7 @@ impl<C: Consensus> Replica<C> {
     pub(super) fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(now, fx);
         if !self.scheduled.later.is_empty() {
-            self.scheduled.due.get_or_insert(now.plus(NEXT_STEP_DELAY));
+            self.scheduled.deadline.get_or_insert(now.plus(NEXT_STEP_DELAY));
         }
     }
 }

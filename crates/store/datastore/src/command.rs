@@ -32,9 +32,9 @@ pub enum Command {
     /// Shrinks the change histories to this many bytes, and also the values that are kept for retried
     /// requests. Only the leader proposes it.
     Shrink(u64),
-    /// Deletes those of these keys that are due, because reads wait for them. Only the leader proposes
-    /// it, after a tick.
-    DeleteDue(Vec<Bytes>),
+    /// Deletes those of these keys that have expired, because reads wait for them. Only the leader
+    /// proposes it, after a tick.
+    DeleteExpired(Vec<Bytes>),
     /// A command of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Command),
@@ -102,7 +102,7 @@ impl Command {
         match self {
             Self::StartWatch(shards) => is_shard_list(shards),
             Self::SkipVersions(shards, to) => is_shard_list(shards) && *to < Version::SKIP_LIMIT,
-            Self::Tick(_) | Self::DeleteDue(_) | Self::Shrink(_) => true,
+            Self::Tick(_) | Self::DeleteExpired(_) | Self::Shrink(_) => true,
             Self::Backup(_) | Self::Txn2pc(_) => true,
         }
     }

@@ -1,7 +1,7 @@
 //! The state machine of a group: it wraps a [`Participant`], and passes the lower layers' requests down.
 //!
 //! On the way down it adds three rules. Nothing changes while a backup has paused the group. A write
-//! first deletes those of its keys that are due. And the histories stay within their budget.
+//! first deletes those of its keys that have expired. And the histories stay within their budget.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -70,8 +70,8 @@ impl<P: Lower> StateMachine for Store<P> {
             _ if self.is_paused() => return Response::Paused,
             _ if !command.is_within_limits() => return Response::Refused,
             Command::Tick(now) => self.tick(now),
-            Command::DeleteDue(keys) => {
-                self.delete_due_keys(&keys);
+            Command::DeleteExpired(keys) => {
+                self.delete_expired_keys(&keys);
                 Response::Ok
             }
             Command::StartWatch(shards) => self.update_tables(&shards, TableUpdate::StartHistory),
@@ -104,7 +104,7 @@ impl<P: Lower> StateMachine for Store<P> {
         match command {
             Command::StartWatch(_) => {}
             Command::SkipVersions(..) | Command::Backup(_) => caller.require(Role::Admin)?,
-            Command::Tick(_) | Command::DeleteDue(_) | Command::Shrink(_) => {
+            Command::Tick(_) | Command::DeleteExpired(_) | Command::Shrink(_) => {
                 caller.require(Role::Node)?;
                 return Err(Malformed.into());
             }
@@ -238,14 +238,14 @@ impl<P: Lower> Store<P> {
         self.participant.borrow_mut().skip_versions();
     }
 
-    /// Applies a command of a lower layer, after deleting those of its keys that are due.
+    /// Applies a command of a lower layer, after deleting those of its keys that have expired.
     fn pass_down(&mut self, command: txn2pc::Command) -> txn2pc::Response {
         use txn2pc::Command::{Exec, Prepare};
         if let Exec { leader_time, body, .. } | Prepare { leader_time, body, .. } = &command {
             self.now = leader_time.or(self.now);
-            self.delete_due_keys(body.keys());
+            self.delete_expired_keys(body.keys());
         }
-        self.delete_due_keys(command.written_key());
+        self.delete_expired_keys(command.written_key());
 
         let incoming = command.incoming_shard().filter(|shard| !self.group().is_serving(*shard));
         let response = self.participant.apply(command);

@@ -148,12 +148,12 @@ impl StuckDetector {
     /// Returns a transaction whose check is due, and for how long it has been tracked. The caller must
     /// `check` or `forget` it.
     pub(super) fn next_due(&self, now: Now) -> Option<(TxnId, Duration)> {
-        let (_, id) = self.checks.first().filter(|(due, _)| *due <= now.local)?;
+        let (_, id) = self.checks.first().filter(|(deadline, _)| *deadline <= now.local)?;
         Some((*id, now.local.since(self.tracked[id].since)))
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.checks.first().map(|(due, _)| *due)
+        self.checks.first().map(|(deadline, _)| *deadline)
     }
 
     /// Brings the next check of a transaction forward, if its checks have become rare while it blocked nobody.
@@ -166,9 +166,9 @@ impl StuckDetector {
         }
     }
 
-    fn move_check(&mut self, id: TxnId, due: Time) {
-        let earlier = std::mem::replace(&mut self.tracked[&id].next_check, due);
+    fn move_check(&mut self, id: TxnId, deadline: Time) {
+        let earlier = std::mem::replace(&mut self.tracked[&id].next_check, deadline);
         self.checks.remove(&(earlier, id));
-        self.checks.insert((due, id));
+        self.checks.insert((deadline, id));
     }
 }

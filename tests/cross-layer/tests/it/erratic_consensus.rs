@@ -30,7 +30,7 @@ struct ErraticPaxos {
     rng: Rng,
     now: Time,
     /// The time at which the core passes on `proposals` and `outputs`, and updates `leader`.
-    due: Option<Time>,
+    deadline: Option<Time>,
     proposals: Vec<(Responder, Bytes)>,
     outputs: Vec<Output>,
     leader: Option<NodeId>,
@@ -51,7 +51,7 @@ impl ErraticPaxos {
     }
 
     fn schedule(&mut self) {
-        self.due.get_or_insert(self.now.plus(Duration::from_micros(1 << self.rng.below(15))));
+        self.deadline.get_or_insert(self.now.plus(Duration::from_micros(1 << self.rng.below(15))));
     }
 
     fn release(&mut self, fx: &mut Effects<Self>) {
@@ -84,7 +84,7 @@ impl Core for ErraticPaxos {
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         self.now = now;
-        if self.due.take_if(|due| *due <= now).is_some() {
+        if self.deadline.take_if(|deadline| *deadline <= now).is_some() {
             self.release(fx);
         }
         let input = match input {
@@ -98,7 +98,7 @@ impl Core for ErraticPaxos {
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.paxos.deadline().into_iter().chain(self.due).min()
+        self.paxos.deadline().into_iter().chain(self.deadline).min()
     }
 }
 
@@ -178,7 +178,7 @@ impl ConsensusEngine for ErraticEngine {
             paxos: self.0.recover(seed, applied, records)?,
             rng: Rng::new(seed),
             now: Time::ZERO,
-            due: None,
+            deadline: None,
             proposals: Vec::new(),
             outputs: Vec::new(),
             leader: None,

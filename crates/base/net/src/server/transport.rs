@@ -186,11 +186,12 @@ impl ServerTransport {
             return Poll::Pending;
         }
 
-        let due = *self.frame_start.get_or_insert_with(Instant::now) + FRAME_TIMEOUT;
+        let deadline = *self.frame_start.get_or_insert_with(Instant::now) + FRAME_TIMEOUT;
         loop {
-            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
+            let timer =
+                self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
             ready!(timer.as_mut().poll(cx));
-            if Instant::now() >= due {
+            if Instant::now() >= deadline {
                 return Poll::Ready(());
             }
             // The timer was set for an earlier frame.

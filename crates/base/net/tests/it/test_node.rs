@@ -102,7 +102,7 @@ impl Core for Register {
                 if self.alarm.is_none() && self.batch.is_empty() {
                     fx.output_immediately(Label("started"));
                 }
-                if self.alarm.is_some_and(|due| due <= now) {
+                if self.alarm.is_some_and(|deadline| deadline <= now) {
                     self.alarm = None;
                     fx.output_immediately(Label("alarm"));
                 }

@@ -31,7 +31,7 @@ fn skipping_never_lowers_the_last_version() {
 }
 
 #[test]
-fn key_is_due_at_its_latest_deadline() {
+fn key_expires_at_its_latest_deadline() {
     let mut table = Table::default();
     for key in [b"a", b"b", b"c", b"d", b"e", b"f"] {
         table.write(key, &Write::Set(b("v"), Some(Timestamp(20))));
@@ -83,8 +83,8 @@ fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
             }
 
             assert_eq!(table.bytes(), counted_bytes(&table), "step {step}");
-            let due = |(key, entry): (Bytes, Entry)| Some((entry.deadline?, key));
-            let expected: BTreeSet<_> = table.iter_from(&[]).filter_map(due).collect();
+            let index_entry = |(key, entry): (Bytes, Entry)| Some((entry.deadline?, key));
+            let expected: BTreeSet<_> = table.iter_from(&[]).filter_map(index_entry).collect();
             assert!(table.deadlines().eq(&expected), "step {step}");
         }
     });

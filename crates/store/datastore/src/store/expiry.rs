@@ -1,13 +1,13 @@
-//! Expiry in a group: a due key is deleted like any other, unless a transaction has locked it.
+//! Expiry in a group: an expired key is deleted like any other, unless a transaction has locked it.
 //!
-//! A key exists until a command deletes it, so all replicas agree. A read of a due key waits for that.
-//! The state machine knows no clock. The leader writes its time into each command that sets a
-//! deadline, and logs a *tick* with its time when a deadline is reached. The tick deletes the due keys.
-//! Deadlines move with their keys, and keys expire only in served shards.
+//! A key exists until a command deletes it, so all replicas agree. A read of an expired key waits
+//! for that. The state machine knows no clock. The leader writes its time into each command that
+//! sets a deadline, and logs a *tick* with its time when a deadline is reached. The tick deletes
+//! the expired keys. Deadlines move with their keys, and keys expire only in served shards.
 //!
 //! A prepared transaction has promised that what it read stays unchanged, so even a read lock
 //! delays an expiry. A busy key could be locked at every tick. A write or transaction therefore
-//! first deletes those of its own keys that are due.
+//! first deletes those of its own keys that have expired.
 
 use bytes::Bytes;
 use shardkv::layer::Shard;
@@ -23,22 +23,25 @@ impl<P: Lower> Store<P> {
     /// Deletes up to [`MAX_KEYS_PER_TICK`] unlocked keys whose deadline is not after `now`.
     pub(crate) fn tick(&mut self, now: Timestamp) -> Response {
         self.now = Some(now);
-        let due = self.group().served_shards().flat_map(|(_, shard)| {
-            let due = shard.table().deadlines().take_while(move |(deadline, _)| *deadline <= now);
-            due.map(|(_, key)| key).filter(|key| !shard.attachment.locks.is_locked(key))
+        let expired = self.group().served_shards().flat_map(|(_, shard)| {
+            let expired =
+                shard.table().deadlines().take_while(move |(deadline, _)| *deadline <= now);
+            expired.map(|(_, key)| key).filter(|key| !shard.attachment.locks.is_locked(key))
         });
-        self.delete(due.take(MAX_KEYS_PER_TICK).cloned().collect());
+        self.delete(expired.take(MAX_KEYS_PER_TICK).cloned().collect());
         Response::Ok
     }
 
-    /// Deletes those of `keys` that are due and unlocked.
-    pub(crate) fn delete_due_keys<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
+    /// Deletes those of `keys` that have expired and are unlocked.
+    pub(crate) fn delete_expired_keys<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
         let Some(now) = self.now else { return };
-        self.delete(keys.into_iter().filter(|key| self.is_due(key, now)).cloned().collect());
+        self.delete(
+            keys.into_iter().filter(|key| self.is_key_expired(key, now)).cloned().collect(),
+        );
     }
 
     /// Returns whether `key` is served and unlocked, and its deadline is not after `now`.
-    pub(crate) fn is_due(&self, key: &[u8], now: Timestamp) -> bool {
+    pub(crate) fn is_key_expired(&self, key: &[u8], now: Timestamp) -> bool {
         let Some(shard) = self.group().shard_for_key(key) else { return false };
         let deadline = shard.table().get(key).and_then(|entry| entry.deadline);
         deadline.is_some_and(|deadline| deadline <= now) && !shard.attachment.locks.is_locked(key)
@@ -51,7 +54,7 @@ impl<P: Lower> Store<P> {
     }
 
     /// Returns the time at which a tick would next have an effect.
-    pub(crate) fn next_due(&self) -> Option<Timestamp> {
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         if self.is_paused() {
             return None;
         }
@@ -60,8 +63,8 @@ impl<P: Lower> Store<P> {
     }
 }
 
-/// Returns the earliest deadline in `shard`, except those of locked keys that were due at `now` already.
-/// Another tick would not delete these keys.
+/// Returns the earliest deadline in `shard`, except those of locked keys that had expired at `now`
+/// already. Another tick would not delete these keys.
 fn next_deadline(shard: &Shard<ShardTxns>, now: Timestamp) -> Option<Timestamp> {
     for (deadline, key) in shard.table().deadlines() {
         if *deadline > now || !shard.attachment.locks.is_locked(key) {

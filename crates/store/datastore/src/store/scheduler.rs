@@ -1,7 +1,7 @@
 //! What a group's leader does besides the log, apart from transactions.
 //!
-//! It times expiry, holds watches and reads of due keys, and ends a backup whose client is silent.
-//! Everything else goes to the [`TxnScheduler`].
+//! It times expiry, holds watches and reads of expired keys, and ends a backup whose client is
+//! silent. Everything else goes to the [`TxnScheduler`].
 
 mod expired_reads;
 mod expiry;
@@ -23,7 +23,7 @@ use crate::{
     },
     watch::Watchers,
 };
-use expired_reads::{DueReads, cut_page, due_keys};
+use expired_reads::{ExpiredReads, cut_page, expired_keys};
 use expiry::ExpiryTimer;
 
 /// The time after which the leader proposes the end of a backup again.
@@ -36,7 +36,7 @@ pub const IMAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct StoreScheduler<S = TxnScheduler> {
     is_leader: bool,
     timer: ExpiryTimer,
-    due_reads: DueReads,
+    expired_reads: ExpiredReads,
     watchers: Watchers,
     backup: Option<BackupTimer>,
     /// The scheduler of the layer below.
@@ -72,8 +72,10 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
             Event::Leading(false) => {
                 self.is_leader = false;
                 self.backup = None;
-                self.timer.set_next_due(None);
-                out.extend(self.watchers.drain().chain(self.due_reads.drain()).map(Action::Reject));
+                self.timer.set_next_deadline(None);
+                out.extend(
+                    self.watchers.drain().chain(self.expired_reads.drain()).map(Action::Reject),
+                );
             }
             Event::EntryApplied => {
                 self.set_timers(now.local, store);
@@ -87,15 +89,15 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
             // The command was proposed before the pause, and has reached the log after it began.
             Event::Applied(request, Response::Paused) => event = Event::Skipped(request),
             Event::Query(request, query) => {
-                let keys = due_keys(store, &query, self.timer.time_if_due());
+                let keys = expired_keys(store, &query, self.timer.time_if_key_expired());
                 if !keys.is_empty() {
-                    self.due_reads.hold(request, query, keys, out);
+                    self.expired_reads.hold(request, query, keys, out);
                     return;
                 }
                 event = Event::Query(request, query);
             }
             Event::Evaluated(_, QueryResult::Page(ref mut page, _)) => {
-                cut_page(store, page, self.timer.time_if_due());
+                cut_page(store, page, self.timer.time_if_key_expired());
             }
             // A scan waits for a transaction like any read, and the layer below keeps the blocked reads.
             Event::Evaluated(request, QueryResult::Blocked(blocker)) => {
@@ -123,8 +125,8 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         event.pass_down(&mut self.lower, now, &store.participant, out);
 
         // An entry may have deleted the keys of held reads. Or the group has lost its time, and no entry will.
-        if is_entry || (is_wake && self.timer.time_if_due().is_none()) {
-            for read in self.due_reads.release(store, self.timer.time_if_due()) {
+        if is_entry || (is_wake && self.timer.time_if_key_expired().is_none()) {
+            for read in self.expired_reads.release(store, self.timer.time_if_key_expired()) {
                 read.pass_down(&mut self.lower, now, &store.participant, out);
             }
         }
@@ -144,7 +146,7 @@ impl<S> StoreScheduler<S> {
 
         if let Some(time) = self.timer.advance(now) {
             out.push(propose(Command::Tick(time)));
-            if let Some(command) = self.due_reads.next_command() {
+            if let Some(command) = self.expired_reads.next_command() {
                 out.push(propose(command));
             }
         }
@@ -162,7 +164,7 @@ impl<S> StoreScheduler<S> {
         if !self.is_leader {
             return;
         }
-        self.timer.set_next_due(store.next_due());
+        self.timer.set_next_deadline(store.next_deadline());
 
         let id = store.backup.id;
         let phase = store.backup.phase;

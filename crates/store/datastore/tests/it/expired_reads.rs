@@ -1,4 +1,4 @@
-//! Requests for a key that is due behind many others.
+//! Requests for a key that has expired behind many others.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ fn ask(group: &Store, query: &Query) -> (QueryResult, Store) {
         leader.0.run_until(Time::ZERO.plus(Duration::from_millis(millis)));
         leader.0.sync();
     }
-    assert!(value(leader.store(), "09999").is_some(), "other keys are still due");
+    assert!(value(leader.store(), "09999").is_some(), "other expired keys remain");
     (leader.take_reply(request).expect("a reply").expect("a result"), leader.store().clone())
 }
 
@@ -58,7 +58,7 @@ fn scan(prefix: &str) -> Query {
 }
 
 #[test]
-fn read_waits_until_the_log_has_deleted_its_due_key() {
+fn read_waits_until_the_log_has_deleted_its_expired_key() {
     let group = group_with_backlog();
     let keys = vec![b("0last"), b("0stays")];
     let table = group.group().serving(ShardId(0)).expect("a served shard").table();
@@ -80,13 +80,13 @@ fn read_waits_until_the_log_has_deleted_its_due_key() {
 }
 
 #[test]
-fn page_ends_before_the_next_due_key() {
+fn page_ends_before_the_next_expired_key() {
     let (QueryResult::Page(page, _), _) = ask(&group_with_backlog(), &scan("0")) else { panic!() };
     assert!(page.entries.is_empty() && page.next > Some(b("01")));
 }
 
 #[test]
-fn due_key_is_read_while_a_prepared_transaction_keeps_it() {
+fn expired_key_is_read_while_a_prepared_transaction_keeps_it() {
     let mut group = group_with_backlog();
     group.apply(prepare(3, &[("0last", Op::Get)]));
     assert_eq!(ask(&group, &get("0last")).0, group.query(get("0last")));
@@ -97,7 +97,7 @@ fn write_does_not_see_a_key_that_the_tick_has_left() {
     let mut group = group_with_backlog();
     group.apply(Command::Tick(Timestamp(9)));
     group.apply(exec((3, 0), &[("0last", Op::Add { delta: 5, min: 0, max: 9 })]));
-    group.apply(Command::DeleteDue(vec![b("0last")]));
+    group.apply(Command::DeleteExpired(vec![b("0last")]));
     assert_eq!(value(&group, "0last"), Some(b("5")));
 }
 

@@ -99,12 +99,12 @@ fn timer_ticks_at_the_deadline_and_then_waits_for_the_log() {
     scheduler.wake(group, at(0));
     assert_eq!(scheduler.deadline(), Some(at(50)));
     assert_eq!(scheduler.wake(group, at(49)), None);
-    let due = Command::Tick(Timestamp(1_050_000));
-    assert_eq!(scheduler.wake(group, at(50)).as_ref(), Some(&due));
+    let tick = Command::Tick(Timestamp(1_050_000));
+    assert_eq!(scheduler.wake(group, at(50)).as_ref(), Some(&tick));
     assert_eq!(scheduler.deadline(), Some(at(150)));
     scheduler.step(group, Event::EntryApplied);
     assert_eq!(scheduler.deadline(), Some(at(51)));
-    group.apply(due);
+    group.apply(tick);
     scheduler.step(group, Event::EntryApplied);
     assert_eq!(scheduler.deadline(), idle);
 }
@@ -170,7 +170,7 @@ fn locked_key_expires_only_after_the_decision() {
 }
 
 #[test]
-fn plain_append_first_deletes_a_due_key_unless_it_is_locked() {
+fn plain_append_first_deletes_an_expired_key_unless_it_is_locked() {
     let mut harness = Harness::new(2, &[1, 2]);
     let group = harness.group(1);
     put_expiring(group, (1, 100), "0a", 30);

@@ -67,7 +67,7 @@ fn commands() -> Vec<Command> {
     vec![
         Command::Tick(Timestamp(300)),
         Command::Shrink(1 << 20),
-        Command::DeleteDue(vec![b("0k")]),
+        Command::DeleteExpired(vec![b("0k")]),
         Command::StartWatch(vec![shard, ShardId(300)]),
         Command::SkipVersions(vec![shard], Version(300)),
         Command::Backup(BackupCommand::Pause(BACKUP, Duration::new(1, 300))),
@@ -137,7 +137,7 @@ fn check_commands(golden: &mut Golden) {
     let variants = simulator::variants!(Command:
         "tick" => Command::Tick(_),
         "shrink" => Command::Shrink(_),
-        "delete due" => Command::DeleteDue(_),
+        "delete expired" => Command::DeleteExpired(_),
         "start watch" => Command::StartWatch(_),
         "skip versions" => Command::SkipVersions(..),
         "pause" => Command::Backup(BackupCommand::Pause(..)),

@@ -101,7 +101,7 @@ fn only_the_queries_of_a_backup_need_an_administrator() {
 fn not_even_a_node_may_send_the_commands_of_the_leader() {
     for command in [
         Command::Tick(Timestamp(1)),
-        Command::DeleteDue(Vec::new()),
+        Command::DeleteExpired(Vec::new()),
         Command::Shrink(0),
         txn2pc::Command::Shrink(0).into(),
     ] {

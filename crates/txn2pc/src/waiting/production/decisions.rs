@@ -27,7 +27,7 @@ pub(crate) struct Decisions {
     /// The `Decide` commands that are not yet proposed.
     pub(crate) delayed: Vec<Pending>,
     /// The time at which to propose them. `None` if there are none.
-    due: Option<Time>,
+    deadline: Option<Time>,
     /// The transactions whose locks were released early.
     in_flight: Map<TxnId, InFlight>,
 }
@@ -44,7 +44,7 @@ impl Decisions {
     /// Proposes a `Decide` within [`MAX_DECISION_DELAY`], and before any later command.
     pub(crate) fn propose_soon(&mut self, now: Now, decide: Pending) {
         self.delayed.push(decide);
-        self.due.get_or_insert(now.local.plus(MAX_DECISION_DELAY));
+        self.deadline.get_or_insert(now.local.plus(MAX_DECISION_DELAY));
     }
 
     /// Notes that a transaction's locks are released, although the state machine still has them.
@@ -57,23 +57,23 @@ impl Decisions {
     ///
     /// They go first, because that command may have got the locks that they have released.
     pub(crate) fn propose_if_due(&mut self, cx: &mut Context<'_>) {
-        let Some(due) = self.due else { return };
+        let Some(deadline) = self.deadline else { return };
         let is_proposing = cx.out.iter().any(|action| matches!(action, Action::Propose(_)));
-        if due <= cx.now.local || is_proposing {
-            self.due = None;
+        if deadline <= cx.now.local || is_proposing {
+            self.deadline = None;
             cx.out.splice(..0, self.delayed.drain(..).map(Action::Propose));
         }
     }
 
     /// Makes the delayed decisions due in this step.
     pub(crate) fn end_delay(&mut self) {
-        if self.due.is_some() {
-            self.due = Some(Time::ZERO);
+        if self.deadline.is_some() {
+            self.deadline = Some(Time::ZERO);
         }
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.due
+        self.deadline
     }
 
     /// Returns whether the transaction's decision is on the way into the log, and not considered lost.

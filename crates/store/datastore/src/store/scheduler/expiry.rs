@@ -18,7 +18,7 @@ const TICK_TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) struct ExpiryTimer {
     now: Now,
     /// The earliest deadline of a key.
-    next_due: Option<Timestamp>,
+    next_deadline: Option<Timestamp>,
     last_tick: Time,
     /// Whether nothing has been applied since the last tick.
     is_ticking: bool,
@@ -41,16 +41,16 @@ impl ExpiryTimer {
         Some(Timestamp(0).plus(self.now.group?))
     }
 
-    /// Returns the group's time if a key is due, in which case a tick will follow.
-    pub(super) fn time_if_due(&self) -> Option<Timestamp> {
-        let due = self.next_due?;
-        self.time().filter(|time| due <= *time)
+    /// Returns the group's time if a key has expired, in which case a tick will follow.
+    pub(super) fn time_if_key_expired(&self) -> Option<Timestamp> {
+        let deadline = self.next_deadline?;
+        self.time().filter(|time| deadline <= *time)
     }
 
     /// Sets the earliest deadline of a key. Call it after each applied entry, and with `None` when
     /// the replica stops leading.
-    pub(super) fn set_next_due(&mut self, deadline: Option<Timestamp>) {
-        self.next_due = deadline;
+    pub(super) fn set_next_deadline(&mut self, deadline: Option<Timestamp>) {
+        self.next_deadline = deadline;
         self.is_ticking = false;
     }
 
@@ -59,9 +59,9 @@ impl ExpiryTimer {
         Some(self.next_tick()?.max(self.now.local.plus(Duration::from_micros(1))))
     }
 
-    /// Returns the local time at which the next key is due, but keeps a pause after the last tick.
+    /// Returns the local time at which the next key expires, but keeps a pause after the last tick.
     fn next_tick(&self) -> Option<Time> {
-        let wait = Duration::from_micros(self.next_due?.0).saturating_sub(self.now.group?);
+        let wait = Duration::from_micros(self.next_deadline?.0).saturating_sub(self.now.group?);
         let pause = if self.is_ticking { TICK_TIMEOUT } else { MIN_TICK_INTERVAL };
         Some(self.now.local.plus(wait).max(self.last_tick.plus(pause)))
     }
