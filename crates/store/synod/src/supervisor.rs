@@ -130,7 +130,7 @@ impl SupervisedCommand {
     /// Starts `command`, which is a program and its arguments, with these additional variables.
     pub(crate) fn start(command: &[String], variables: &[(&str, String)]) -> io::Result<Self> {
         let child_exits = signal(SignalKind::child())?;
-        let descendants = Descendants::adopt()?;
+        let descendants = Descendants::track()?;
         let (reader, requests) = io::pipe()?;
         // The supervisor inherits the pipe as an additional descriptor: the standard ones belong to
         // the command.
@@ -208,7 +208,7 @@ async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError
     let mut requests = pipe::Receiver::from_file(requests)?;
     let mut signals = Signals::new()?;
     let mut child_exits = signal(SignalKind::child())?;
-    let descendants = Descendants::adopt()?;
+    let descendants = Descendants::track()?;
     let child =
         command.spawn().with_context(|| format!("cannot run {:?}", command.get_program()))?;
     let pid = Pid::from_child(&child);
@@ -289,7 +289,7 @@ struct Descendants {
 
 impl Descendants {
     /// Makes this process the parent of its orphaned descendants, so that none escapes.
-    fn adopt() -> io::Result<Self> {
+    fn track() -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
         let all = Self { unrelated: Vec::new() };

@@ -1,4 +1,5 @@
-//! Runs each [`Attempt`] to its end in the background, and bounds the number of those that cannot end.
+//! Runs each [`TxnAttempt`] to its end in the background, and bounds the number of those that
+//! cannot end.
 //!
 //! This file has the only two places that close a transaction's id: before any vote is requested
 //! ([`UnusedId`]), and after the attempt has given the id back.
@@ -24,8 +25,8 @@ use super::{Client, Error, lock};
 use crate::{
     command::Query,
     commit::{
-        attempt::Attempt, coordinator::Coordinator, driver::ClientExpired, recovery::RETRY_DELAY,
-        statuses::Outcome,
+        attempt::TxnAttempt, coordinator::Coordinator, driver::ClientExpired,
+        recovery::RETRY_DELAY, statuses::Outcome,
     },
     request::ShardRequest,
     txn::TxnId,
@@ -112,7 +113,7 @@ impl Client {
     ) -> oneshot::Receiver<Option<Result<Outcome, ClientExpired>>> {
         let txn = id.id();
         let (caller, outcome) = oneshot::channel();
-        let attempt = Attempt::new(id.into_open(), coordinator, deadline, self.shared.limits);
+        let attempt = TxnAttempt::new(id.into_open(), coordinator, deadline, self.shared.limits);
 
         self.shared.unfinished.coordinators.send_modify(|count| *count += 1);
         self.environment()
@@ -124,7 +125,7 @@ impl Client {
     async fn run_attempt(
         self,
         id: TxnId,
-        attempt: Attempt,
+        attempt: TxnAttempt,
         deadline: Time,
         caller: oneshot::Sender<Option<Result<Outcome, ClientExpired>>>,
     ) {
@@ -166,7 +167,11 @@ impl Client {
     /// Repeats an attempt whose coordinator has given up, until it finishes or the client is dropped.
     ///
     /// The groups' recovery managers release the transaction's locks. This only serves to close its id.
-    fn finish_later(&self, mut attempt: Box<Attempt>, is_unknown: bool) -> BoxFuture<'static, ()> {
+    fn finish_later(
+        &self,
+        mut attempt: Box<TxnAttempt>,
+        is_unknown: bool,
+    ) -> BoxFuture<'static, ()> {
         self.environment().trace("coordinator gave up");
 
         // The task holds the client only weakly between its turns, so that the client can be dropped.

@@ -2,7 +2,7 @@
 //!
 //! A shard forgets a transaction once the client has closed its id. Suppose that shard 1 has applied a
 //! commit and forgotten it, while shard 2 was down. Shard 2 returns with its yes vote, finds no
-//! stored status at shard 1, and aborts its half. So an [`Attempt`] owns the id, and gives it back
+//! stored status at shard 1, and aborts its half. So a [`TxnAttempt`] owns the id, and gives it back
 //! only when no shard can have such a question any more.
 //!
 //! ```text
@@ -28,7 +28,7 @@ use super::{
 use crate::{limits::Limits, request::ShardRequest};
 
 /// One attempt at a transaction, from its first request until its id may be closed.
-pub(crate) struct Attempt {
+pub(crate) struct TxnAttempt {
     open: OpenRequest,
     participants: Vec<ShardId>,
     driver: Driver,
@@ -58,7 +58,7 @@ enum Stage {
     GivenUp,
 }
 
-impl Attempt {
+impl TxnAttempt {
     /// Takes over the id of the transaction that `coordinator` is about to start.
     pub(crate) fn new(
         mut open: OpenRequest,
@@ -179,7 +179,7 @@ impl Attempt {
     }
 }
 
-impl Task for Attempt {
+impl Task for TxnAttempt {
     type Request = ShardRequest;
     type Reply = RequestResult;
 

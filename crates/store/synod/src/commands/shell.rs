@@ -2,7 +2,7 @@
 //!
 //! Keys and transactions go through one client, which keeps its session and connections. Any other
 //! command runs as a child process with the shell's address. It then behaves as on the command line:
-//! `lock with`, for one, handles signals, adopts orphans and exits with its command's code.
+//! `lock with`, for one, handles signals, reaps orphaned processes and exits with its command's code.
 
 mod commands;
 
