@@ -626,7 +626,7 @@ impl Migrator {
             return;
         }
 
-        if matches!(next, TransferCursor::Changes(..)) {
+        if matches!(next, TransferCursor::Changes { .. }) {
             pull.catch_up_rounds += 1;
         }
         let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;

@@ -33,12 +33,22 @@ pub enum TransferCursor {
     /// Nothing has been copied.
     #[default]
     Start,
-    /// The history is copied up to the first version. Changes are tracked after the second.
-    History(Version, Version),
+    /// The change history is being copied.
+    History {
+        /// The history is copied up to this version.
+        last_copied: Version,
+        /// Changes are tracked after this version.
+        tracked_since: Version,
+    },
     /// The keys below this one are copied. Changes after this version will be sent again.
     Keys(Bytes, Version),
-    /// The changed keys are copied up to the first version, and the history up to the second.
-    Changes(Version, Version),
+    /// The keys that have changed during the copy are being sent again.
+    Changes {
+        /// The changed keys are copied up to this version.
+        last_change: Version,
+        /// The change history is copied up to this version.
+        last_in_history: Version,
+    },
     /// This many items of the sessions are copied.
     Sessions(usize),
     /// This many items of the attachment are copied.
@@ -58,8 +68,15 @@ pub enum TransferItem {
     Session(SessionItem<kvpaxos::Response>),
     /// An encoded [`Attachment::Item`].
     Attachment(Bytes),
-    /// The versions of the shard's last write and last deletion, and the start of its history.
-    LastVersions(Version, Version, Option<Version>),
+    /// The versions that the shard keeps besides those of its keys.
+    LastVersions {
+        /// The version of the shard's last write.
+        last_write: Version,
+        /// The version of the shard's last deletion.
+        last_deletion: Version,
+        /// The start of the shard's change history, if it has one.
+        history_start: Option<Version>,
+    },
     /// A change in the shard's history.
     Change(Change),
 }
@@ -92,10 +109,9 @@ impl<A: Attachment> Shard<A> {
     ) -> TransferChunk {
         let tracked_since = self.tracked_since();
         let is_outdated = match from {
-            TransferCursor::History(_, since) | TransferCursor::Keys(_, since) => {
-                since != tracked_since
-            }
-            TransferCursor::Changes(since, _) => since < tracked_since,
+            TransferCursor::History { tracked_since: since, .. }
+            | TransferCursor::Keys(_, since) => since != tracked_since,
+            TransferCursor::Changes { last_change, .. } => last_change < tracked_since,
             _ => false,
         };
         if is_outdated {
@@ -105,7 +121,7 @@ impl<A: Attachment> Shard<A> {
 
         let mut writer = ChunkWriter { items: Vec::new(), bytes_left: max_bytes, is_full: false };
         let next = self.fill_chunk(from, is_frozen, &mut writer);
-        let is_caught_up = !writer.is_full && matches!(next, TransferCursor::Changes(..));
+        let is_caught_up = !writer.is_full && matches!(next, TransferCursor::Changes { .. });
         TransferChunk { items: writer.items, next, is_caught_up, ..TransferChunk::default() }
     }
 
@@ -131,7 +147,7 @@ impl<A: Attachment> Shard<A> {
         // While the shard is served, each write changes a session, so the sessions have to wait.
         while is_frozen && !writer.is_full {
             next = match next {
-                TransferCursor::Changes(..) => TransferCursor::Sessions(0),
+                TransferCursor::Changes { .. } => TransferCursor::Sessions(0),
                 TransferCursor::Sessions(copied) => self.copy_sessions(copied, writer),
                 TransferCursor::Attachment(copied) => self.copy_attachment(copied, writer),
                 _ => break,
@@ -147,17 +163,20 @@ impl<A: Attachment> Shard<A> {
     fn copy_table(&self, mut next: TransferCursor, writer: &mut ChunkWriter) -> TransferCursor {
         while !writer.is_full {
             next = match next {
-                TransferCursor::Start => TransferCursor::History(Version(0), self.tracked_since()),
-                TransferCursor::History(after, since) => {
-                    let copied = self.copy_history(after, since, writer);
+                TransferCursor::Start => TransferCursor::History {
+                    last_copied: Version(0),
+                    tracked_since: self.tracked_since(),
+                },
+                TransferCursor::History { last_copied, tracked_since } => {
+                    let last_copied = self.copy_history(last_copied, tracked_since, writer);
                     if writer.is_full {
-                        TransferCursor::History(copied, since)
+                        TransferCursor::History { last_copied, tracked_since }
                     } else {
-                        TransferCursor::Keys(Bytes::new(), since)
+                        TransferCursor::Keys(Bytes::new(), tracked_since)
                     }
                 }
                 TransferCursor::Keys(start, since) => self.copy_keys(&start, since, writer),
-                TransferCursor::Changes(last_change, last_in_history) => {
+                TransferCursor::Changes { last_change, last_in_history } => {
                     return self.copy_changes(last_change, last_in_history, writer);
                 }
                 _ => break,
@@ -180,7 +199,7 @@ impl<A: Attachment> Shard<A> {
                 return TransferCursor::Keys(key, since);
             }
         }
-        TransferCursor::Changes(since, since)
+        TransferCursor::Changes { last_change: since, last_in_history: since }
     }
 
     /// Copies the keys that have changed after version `last_change`, and then the history after
@@ -193,13 +212,13 @@ impl<A: Attachment> Shard<A> {
     ) -> TransferCursor {
         for (version, key) in self.changes.after(last_change) {
             if !writer.try_push_key(key, self.table.get(key)) {
-                return TransferCursor::Changes(last_change, last_in_history);
+                return TransferCursor::Changes { last_change, last_in_history };
             }
             last_change = *version;
         }
 
         let last_in_history = self.copy_history(last_in_history, self.last_version(), writer);
-        TransferCursor::Changes(last_change, last_in_history)
+        TransferCursor::Changes { last_change, last_in_history }
     }
 
     /// Copies the history between two versions, and returns the last version copied.
@@ -240,10 +259,11 @@ impl<A: Attachment> Shard<A> {
             copied += 1;
         }
 
-        let last_deletion = self.table.last_deletion();
-        let history_start = self.table.history().map(History::start);
-        let last_versions =
-            TransferItem::LastVersions(self.last_version(), last_deletion, history_start);
+        let last_versions = TransferItem::LastVersions {
+            last_write: self.last_version(),
+            last_deletion: self.table.last_deletion(),
+            history_start: self.table.history().map(History::start),
+        };
         if !writer.try_push(0, || last_versions) {
             return TransferCursor::Attachment(copied);
         }
@@ -300,7 +320,7 @@ impl<A: Attachment> Shard<A> {
             TransferItem::Attachment(bytes) => {
                 decode(bytes).is_some_and(|item| A::is_valid(&item, &owns_key))
             }
-            TransferItem::LastVersions(last_write, last_deletion, _) => {
+            TransferItem::LastVersions { last_write, last_deletion, .. } => {
                 last_deletion <= last_write && highest <= *last_write && last_write.0 <= MAX_VERSION
             }
         })
@@ -316,7 +336,7 @@ impl<A: Attachment> Shard<A> {
             TransferItem::Attachment(bytes) => {
                 self.attachment.install(decode(&bytes).expect("the item is valid"));
             }
-            TransferItem::LastVersions(last_write, last_deletion, history_start) => {
+            TransferItem::LastVersions { last_write, last_deletion, history_start } => {
                 self.table.install_last_versions(last_write, last_deletion);
                 self.table.install_history_start(history_start);
             }

@@ -34,7 +34,8 @@ impl<A: Attachment> Group<A> {
             // Refusing these chunks blocks no key, because the old owner still serves the shard. In the
             // rare case that a copy starts over after the freeze, the shard waits for space.
             Command::Migrator(MigratorCommand::Install {
-                from: TransferCursor::Start | TransferCursor::History(..) | TransferCursor::Keys(..),
+                from:
+                    TransferCursor::Start | TransferCursor::History { .. } | TransferCursor::Keys(..),
                 ..
             }) => Space::Headroom,
             // The later chunks may follow the freeze, when nobody serves the shard and neither copy can

@@ -22,9 +22,9 @@ use crate::fixture::{
 fn cursors() -> Vec<TransferCursor> {
     vec![
         TransferCursor::Start,
-        TransferCursor::History(Version(5), Version(300)),
+        TransferCursor::History { last_copied: Version(5), tracked_since: Version(300) },
         TransferCursor::Keys(b("k"), Version(300)),
-        TransferCursor::Changes(Version(300), Version(5)),
+        TransferCursor::Changes { last_change: Version(300), last_in_history: Version(5) },
         TransferCursor::Sessions(300),
         TransferCursor::Attachment(300),
         TransferCursor::End,
@@ -45,7 +45,11 @@ fn items() -> Vec<TransferItem> {
         session(None),
         session(Some((SeqNum(5), kvpaxos::Response::Written(version)))),
         TransferItem::Attachment(b("a")),
-        TransferItem::LastVersions(version, Version(5), Some(Version(3))),
+        TransferItem::LastVersions {
+            last_write: version,
+            last_deletion: Version(5),
+            history_start: Some(Version(3)),
+        },
         TransferItem::Change(Change { key: b("k"), version, write: Write::Set(b("v"), None) }),
     ]
 }

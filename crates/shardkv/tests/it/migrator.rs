@@ -101,7 +101,7 @@ fn caught_up_chunk() -> TransferChunk {
     let items = vec![TransferItem::Key(b("0a"), entry)];
     TransferChunk {
         items,
-        next: TransferCursor::Changes(Version(3), Version(3)),
+        next: TransferCursor::Changes { last_change: Version(3), last_in_history: Version(3) },
         is_caught_up: true,
         ..TransferChunk::default()
     }
@@ -211,7 +211,11 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, fetch(caught_up_chunk().next));
 
-    let items = vec![TransferItem::LastVersions(Version(3), Version(0), None)];
+    let items = vec![TransferItem::LastVersions {
+        last_write: Version(3),
+        last_deletion: Version(0),
+        history_start: None,
+    }];
     let last = TransferChunk {
         items,
         next: TransferCursor::End,

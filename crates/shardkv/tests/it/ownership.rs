@@ -172,7 +172,7 @@ fn copy_does_not_get_past_the_changes_before_the_freeze() {
     for _ in 0..2 {
         let next = harness.copy_chunk().next;
         assert!(
-            matches!(next, TransferCursor::Changes(..)),
+            matches!(next, TransferCursor::Changes { .. }),
             "a write after {next:?} would be lost"
         );
     }

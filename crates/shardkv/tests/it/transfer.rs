@@ -243,7 +243,7 @@ fn last_changes_move_in_several_chunks_before_the_sessions() {
     let freeze = MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) };
     harness.group(1).apply(Command::Migrator(freeze));
     let next = harness.copy_chunk().next;
-    assert!(matches!(next, TransferCursor::Changes(..)), "changes are left behind at {next:?}");
+    assert!(matches!(next, TransferCursor::Changes { .. }), "changes are left behind at {next:?}");
     harness.finish_migrations();
     assert!(value(harness.group(2), "0c").is_some());
 }
@@ -339,11 +339,27 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         deletion("0b", u64::MAX),
         // This group keeps no attachment.
         TransferItem::Attachment(Bytes::new()),
-        TransferItem::LastVersions(Version(0), Version(0), None),
+        TransferItem::LastVersions {
+            last_write: Version(0),
+            last_deletion: Version(0),
+            history_start: None,
+        },
         // Below the version of a key in the same chunk.
-        TransferItem::LastVersions(Version(1), Version(0), None),
-        TransferItem::LastVersions(Version(3), Version(4), None),
-        TransferItem::LastVersions(Version(u64::MAX), Version(0), None),
+        TransferItem::LastVersions {
+            last_write: Version(1),
+            last_deletion: Version(0),
+            history_start: None,
+        },
+        TransferItem::LastVersions {
+            last_write: Version(3),
+            last_deletion: Version(4),
+            history_start: None,
+        },
+        TransferItem::LastVersions {
+            last_write: Version(u64::MAX),
+            last_deletion: Version(0),
+            history_start: None,
+        },
     ];
 
     for (index, item) in invalid.into_iter().enumerate() {
@@ -359,7 +375,14 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
     );
     simulator::assert_same!(group, before, "a refused restart discarded the copy");
 
-    let valid = vec![key("0b", 2), TransferItem::LastVersions(Version(3), Version(3), None)];
+    let valid = vec![
+        key("0b", 2),
+        TransferItem::LastVersions {
+            last_write: Version(3),
+            last_deletion: Version(3),
+            history_start: None,
+        },
+    ];
     assert_eq!(install(&mut group, &cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
 }

@@ -61,7 +61,7 @@ fn new_owner_continues_the_history_and_has_most_of_it_before_the_freeze() {
         put(harness.group(1), client, "0a", large.clone());
     }
     harness.begin_migration(0);
-    while matches!(harness.copy_chunk().next, TransferCursor::History(..)) {}
+    while matches!(harness.copy_chunk().next, TransferCursor::History { .. }) {}
     let (_, copy) = harness.groups[&Gid(2)].group().owned().next().expect("an incoming shard");
     assert!(copy.shard.table().history().expect("a history").bytes() > 29 * large.len());
     assert_eq!(changes(harness.group(2), &[(0, 1), (1, 0)]).moved, [ShardId(0)]);
