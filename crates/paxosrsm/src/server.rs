@@ -25,12 +25,7 @@ use tokio::{
     time::Instant,
 };
 pub use wal::OpenError;
-use wal::{
-    NodeStorage, StreamId,
-    directory::ClusterFile,
-    snapshots::SnapshotStore,
-    storage::{SnapshotExecutor, discard_if_removed},
-};
+use wal::{NodeStorage, directory::ClusterFile, snapshots::SnapshotStore};
 
 use crate::{
     consensus::{Consensus, Level, Membership, RequestError, Slot, Stop, UndecodableCommand},
@@ -157,11 +152,13 @@ pub struct RunningReplica<E: ConsensusEngine> {
 /// Recovers and starts the replicas of a state machine that schedules its requests or detects retries
 /// itself. Call them with a [`RetryingClient`](crate::client::RetryingClient).
 ///
-/// The node gets a replica for each [storage](Builder::storage). They share the listener and the
-/// connections. `initial` returns a group's state before its first command.
+/// The node gets a replica for each [storage](Builder::storage). They share the listener, the
+/// connections and the cluster id, and divide the free space as if they were on one disk. `initial`
+/// returns a group's state before its first command.
 ///
-/// A replica stops if its group removes it, and is left out at later starts. The node stops with its
-/// last replica, and [`RunningNode::wait`] then returns `Ok`.
+/// A replica stops if its group removes it, and is left out at later starts. Its files stay until the
+/// program deletes them. The node stops with its last replica, and [`RunningNode::wait`] then returns
+/// `Ok`.
 ///
 /// # Errors
 ///
@@ -178,13 +175,15 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
     let interface = ClientInterface::of::<M>();
     let mut setup = NodeSetup { groups: Vec::new(), options, budget, interface };
 
+    let files: Vec<_> = groups.iter().map(|(_, storage)| Arc::clone(&storage.cluster)).collect();
+    ClusterFile::share_id(&files)?;
+
     for (engine, storage) in groups {
-        if storage.cluster.is_removed(storage.group) {
+        if storage.cluster.is_removed() {
             continue;
         }
         let storage = storage.check_log()?;
-        let restored =
-            restore(&storage.snapshots, StreamId(storage.group.0), initial(storage.group))?;
+        let restored = restore(&storage.snapshots, storage.group, initial(storage.group))?;
         let restored = restored.map(TypedApplication::boxed);
         setup.groups.push(GroupSetup { engine, storage, restored });
     }
@@ -221,17 +220,21 @@ pub(crate) async fn start<E: ConsensusEngine>(
     // The first group supplies what belongs to the whole node.
     let first = groups.first().ok_or(OpenError::Removed)?;
     let seed = first.storage.seed;
-    let log = first.storage.wal.clone();
-    let file = Arc::clone(&first.storage.cluster);
+    let cluster = first.storage.cluster.id();
+    let files = groups.iter().map(|group| Arc::clone(&group.storage.cluster)).collect();
+    let logs = groups
+        .iter()
+        .filter_map(|group| Some((group.storage.group, group.storage.wal.clone()?)))
+        .collect();
 
     // A new node learns its cluster id from its parent, or from the group that it joins. Any other
     // new node founds a cluster.
-    if parent.is_none() && file.id().is_none() && first.engine.is_joining() {
+    if parent.is_none() && cluster.is_none() && first.engine.is_joining() {
         let mut others = addrs.clone();
         others.remove(&me);
         parent = Some(Parent { service: INFO_SERVICE, addrs: others.into_iter().collect() });
     }
-    let identity = match (file.id(), &parent) {
+    let identity = match (cluster, &parent) {
         (None, None) => Identity::founder(me),
         (cluster, _) => Identity::server(cluster, me),
     };
@@ -258,14 +261,14 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let server = Server::new(identity)
         .budget(budget.budget.clone())
         .mount_per_class(peer_service, serve_peers::<E>(&handles, budget.clone()));
-    let mut node = clients::mount::<E>(server, interface, &handles, log, budget).start(listener);
+    let mut node = clients::mount::<E>(server, interface, &handles, logs, budget).start(listener);
 
     for handle in handles.values() {
         spawn_timers::<E>(&mut node, handle, clock.clone());
     }
     node.tasks.set_handover(|| Box::pin(handover::run(handles.into_values().collect())));
     let Host { network, book, .. } = host;
-    let startup = Startup { network, book, file, parent, replicas: starting };
+    let startup = Startup { network, book, files, parent, replicas: starting };
     node.tasks.spawn_fallible(Box::pin(startup.run()));
 
     // The node runs until the drivers of all its replicas have ended.
@@ -375,7 +378,7 @@ impl<E: ConsensusEngine> Host<E> {
         storage: NodeStorage,
         restored: Restored<Box<dyn Application>>,
     ) -> Result<RecoveredReplica<E>, OpenError> {
-        let NodeStorage { group, log, recovered, snapshots, cluster, seed, wal, .. } = storage;
+        let NodeStorage { group, log, recovered, snapshots, cluster, seed, .. } = storage;
         let me = self.me;
 
         let (records, saved) = record::replay(recovered, |records| records.collect())?;
@@ -390,16 +393,15 @@ impl<E: ConsensusEngine> Host<E> {
         // The snapshot worker gets its jobs from the replica's outputs, and reports to its inbox.
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
         let (membership_tx, membership) = watch::channel(None);
-        let has_threads = matches!(storage.snapshot_executor, SnapshotExecutor::Thread);
         let snapshot_worker = SnapshotWorker {
-            stream: StreamId(group.0),
-            snapshots: Arc::clone(&snapshots),
+            group,
+            snapshots,
             executor: storage.snapshot_executor,
             decoder,
             me,
             membership: membership.clone(),
         };
-        let (jobs, run_jobs) = snapshot_worker.start(handle.clone());
+        let (jobs, worker) = snapshot_worker.start(handle.clone());
 
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
         let (stop_tx, stop_rx) = mpsc::channel(1);
@@ -417,18 +419,7 @@ impl<E: ConsensusEngine> Host<E> {
         let on_output = move |output| router.route(output);
         let transport = ReplicaTransport::<E> { group, connections: self.connections.clone() };
         let run_core = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
-        let driver = self.until_stopped(run_core, stop_rx, group, cluster.clone());
-
-        // The files of a removed replica can go only once the worker has finished its last job.
-        let worker = Box::pin(async move {
-            run_jobs.await?;
-            let Some(wal) = wal else { return Ok(()) };
-            if !cluster.is_removed(group) {
-                return Ok(());
-            }
-            let discard = move || discard_if_removed(group, &cluster, &wal, &snapshots);
-            if has_threads { tokio::task::spawn_blocking(discard).await? } else { discard() }
-        });
+        let driver = self.until_stopped(run_core, stop_rx, group, cluster);
 
         let replica = RunningReplica {
             group,
@@ -540,7 +531,7 @@ fn on_stop(stop: Stop, group: Gid, book: &AddressBook, file: &ClusterFile) -> io
         Stop::Removed => {
             log_notice(group, Level::INFO, "was removed from its group");
             book.remove(group);
-            file.note_removed(group)
+            file.note_removed()
         }
         Stop::VotesLost => Err(io::Error::other(IdentityError::OlderCopy)),
         Stop::Undecodable(index) => Err(io::Error::other(UndecodableCommand(index))),
@@ -551,21 +542,21 @@ fn on_stop(stop: Stop, group: Gid, book: &AddressBook, file: &ClusterFile) -> io
 /// Restores the state machine from the newest intact snapshot. Returns `initial` if there is none.
 fn restore<M: StateMachine>(
     snapshots: &SnapshotStore,
-    stream: StreamId,
+    group: Gid,
     initial: M,
 ) -> Result<Restored<M>, OpenError> {
-    let newest = snapshots.newest(stream, Restored::read).map_err(OpenError::Snapshots)?;
+    let newest = snapshots.newest(Restored::read).map_err(OpenError::Snapshots)?;
     for corruption in &newest.skipped {
         let text = format!("skipping a corrupt snapshot: {corruption}");
-        log_notice(Gid(stream.0), Level::ERROR, &text);
+        log_notice(group, Level::ERROR, &text);
     }
-    let Some((id, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
+    let Some((used, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
     let restored = restored.ok_or(OpenError::ForeignSnapshot)?;
 
     // A crash can leave a third snapshot, in the space that is reserved for writing the next one.
-    let newest_first = snapshots.list(stream).map_err(OpenError::Snapshots)?;
-    if let Some(surplus) = newest_first.iter().filter(|older| older.index < id.index).nth(1) {
-        snapshots.retain(stream, &|index| index > surplus.index).map_err(OpenError::Snapshots)?;
+    let newest_first = snapshots.list().map_err(OpenError::Snapshots)?;
+    if let Some(&surplus) = newest_first.iter().filter(|older| **older < used).nth(1) {
+        snapshots.retain(&|index| index > surplus).map_err(OpenError::Snapshots)?;
     }
     Ok(restored)
 }

@@ -10,12 +10,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use protocol::Immediate;
+use protocol::{Gid, Immediate};
 use serde::{Deserialize, Serialize};
-use wal::{
-    StreamId,
-    snapshots::{ReadPayload, SnapshotHeader, SnapshotId},
-};
+use wal::snapshots::{ReadPayload, SnapshotHeader};
 
 use crate::{LazySnapshot, Slot, SnapshotReader, StateMachine, state_machine::read_serde};
 
@@ -36,8 +33,8 @@ pub(crate) fn payload(applied_hash: u64, machine: LazySnapshot) -> LazySnapshot 
 #[must_use]
 pub fn to_file(upto: Slot, payload: LazySnapshot) -> Bytes {
     let mut file = Vec::new();
-    let id = SnapshotId { stream: StreamId(0), index: upto.0 };
-    id.header().write(&mut file, payload.into_payload()).expect("writing to memory succeeds");
+    let header = SnapshotHeader { index: upto.0, group: Gid::NONE, cluster: None };
+    header.write(&mut file, payload.into_payload()).expect("writing to memory succeeds");
     file.into()
 }
 

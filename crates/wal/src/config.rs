@@ -9,29 +9,28 @@ pub const IDLE_MARK_DELAY_MS: u64 = 20;
 /// Batch size, in bytes, at which the writer stops draining its queue and syncs.
 pub(crate) const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Capacity of the writer's queue. When it is full, a stream buffers its records and retries when
+/// Capacity of the writer's queue. When it is full, the log buffers its records and retries when
 /// woken.
 pub(crate) const MAX_QUEUED_COMMANDS: usize = 1024;
 
 /// Minimum segment size in bytes: the header and space for a few records.
-pub const MIN_SEGMENT_BYTES: u64 = 12 * 1024;
+pub const MIN_SEGMENT_BYTES: u64 = 8 * 1024;
 
 /// Maximum segment size in bytes.
 pub(crate) const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
-/// Options of a [`Wal`](crate::Wal).
+/// The disk is low on space if it has no room for this many further segments.
+pub(crate) const LOW_SPACE_SEGMENTS: u64 = 16;
+
+/// Options of a [`FileLog`](crate::FileLog).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Segment file size in bytes, including the header. A segment is extended for a larger record.
-    /// From 12 KiB to 1 GiB. Default: 32 MiB.
+    /// From 8 KiB to 1 GiB. Default: 32 MiB.
     pub segment_bytes: u64,
     /// Size in bytes of the two segments that a new log has. Further ones double in size, and
     /// `segment_bytes` limits them all. So a log with few records takes little space. Default: 1 MiB.
     pub first_segment_bytes: u64,
-    /// Number of segments above which the writer frees the oldest one by copying its live
-    /// (untruncated) records. The log exceeds this number only while at least half of its bytes are
-    /// live. When disk space is low, the limit is 2. Default: 16.
-    pub max_segments: usize,
     /// Maximum number of free segments kept for reuse. Default: 4, about as many as one snapshot
     /// frees.
     pub pool_segments: usize,
@@ -45,7 +44,6 @@ impl Default for Config {
         Self {
             segment_bytes: 32 << 20,
             first_segment_bytes: 1 << 20,
-            max_segments: 16,
             pool_segments: 4,
             inline: false,
         }
@@ -53,10 +51,10 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns a configuration for tests, with four segments of 64 KiB.
+    /// Returns a configuration for tests, with segments of 64 KiB.
     #[must_use]
     pub fn small() -> Self {
-        Self { segment_bytes: 64 << 10, max_segments: 4, ..Self::default() }
+        Self { segment_bytes: 64 << 10, ..Self::default() }
     }
 
     /// Checks that every option is in range.
@@ -75,10 +73,6 @@ impl Config {
                      {MAX_SEGMENT_BYTES}"
                 )));
             }
-        }
-
-        if self.max_segments < 2 {
-            return Err(OpenError::Config("max_segments must be at least 2".to_owned()));
         }
         Ok(())
     }

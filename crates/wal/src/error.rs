@@ -102,12 +102,6 @@ pub enum OpenError {
     /// An option is out of range.
     #[error("invalid configuration: {0}")]
     Config(String),
-    /// The log has records of a group that this node is not configured to host.
-    #[error(
-        "the directory also holds {0}, which is not configured: add it to this node's groups, \
-         because its other replicas depend on this one"
-    )]
-    UnlistedGroup(protocol::Gid),
     /// A record is intact, but another service or version wrote it.
     #[error("the log holds a record that cannot be read: {0}")]
     Record(#[from] protocol::record::RecordError),
@@ -159,19 +153,19 @@ pub struct Corruption {
     pub file: String,
     /// Byte offset in the file.
     pub offset: u64,
-    /// Position of the expected record, counted across all streams.
-    pub position: u64,
-    /// Stream id and LSN of the record, if known.
-    pub record: Option<(u32, u64)>,
+    /// Number of the expected frame.
+    pub frame_number: u64,
+    /// LSN of the record, if known.
+    pub lsn: Option<protocol::Lsn>,
     /// The check that failed.
     pub reason: String,
 }
 
 impl std::fmt::Display for Corruption {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} at byte {}, position {}", self.file, self.offset, self.position)?;
-        if let Some((stream, lsn)) = self.record {
-            write!(f, ", stream {stream} record {lsn}")?;
+        write!(f, "{} at byte {}, frame {}", self.file, self.offset, self.frame_number)?;
+        if let Some(lsn) = self.lsn {
+            write!(f, ", record {}", lsn.0)?;
         }
         write!(f, " ({})", self.reason)
     }

@@ -4,17 +4,21 @@
 //! and a golden file pins it. A record's header and padded payload form a *frame*.
 //!
 //! ```text
-//! segment   header (8 KiB) | record | record | ...
-//! record    header (56 bytes) | payload, padded with zeros to a multiple of 8 bytes
+//! segment   header (4 KiB) | frame | frame | ...
+//! frame     header (56 bytes) | payload, padded with zeros to a multiple of 8 bytes
 //! ```
+//!
+//! The log's user numbers its records by *LSN*. The writer adds frames of its own, for marks and
+//! truncations, and these get no LSN. Recovery must know of every frame whether it was synced, so
+//! each frame also has a *frame number*.
 
 use protocol::{DiskId, NodeId};
 
 /// Format version of segments and records.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
-/// Length of a segment header in bytes, including the stream table.
-pub const SEGMENT_HEADER_LEN: usize = 8192;
+/// Length of a segment header in bytes. It fills a page, so that writing a frame never rewrites it.
+pub const SEGMENT_HEADER_LEN: usize = 4096;
 
 /// Length of a record header in bytes.
 pub const RECORD_HEADER_LEN: usize = 56;
@@ -22,28 +26,18 @@ pub const RECORD_HEADER_LEN: usize = 56;
 /// Maximum payload length of a record in bytes.
 pub const MAX_RECORD_LEN: usize = 16 << 20;
 
-/// Maximum number of streams in one log.
-pub const MAX_STREAMS: usize = 256;
-
-/// The bound on a position, an LSN or an incarnation in a file. Counting on from it cannot overflow.
+/// The bound on a frame number, an LSN or an incarnation in a file. Counting on from it cannot
+/// overflow.
 pub(crate) const MAX_COUNTER: u64 = 1 << 62;
 
 pub(crate) const MAGIC: [u8; 8] = *b"SYNODWAL";
-const STREAM_TABLE_OFFSET: usize = 128;
-
-/// Identifies a stream, an independently numbered sequence of records in a shared log. Must be less
-/// than [`MAX_STREAMS`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct StreamId(pub u32);
-
-protocol::display_newtype!(StreamId, "stream {}");
 
 /// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordKind {
-    /// Carries the payload of the stream's record `lsn`.
+    /// Carries the payload of the record `lsn`.
     Data = 1,
-    /// Truncates the stream's records below `lsn`.
+    /// Truncates the records below `lsn`.
     Truncate = 2,
     /// Has no payload. Written only to store its header's `durable_mark`.
     Mark = 3,
@@ -52,10 +46,9 @@ pub(crate) enum RecordKind {
 /// The header of a record, with these byte offsets:
 ///
 /// ```text
-///  0 u32 checksum of bytes 4..56   16 u32 stream          32 u64 position
-///  4 u32 payload_crc               20 u32 prev_checksum   40 u64 segment
-///  8 u32 len                       24 u64 lsn             48 u64 durable_mark
-/// 12 u8 kind, 13..16 zero
+///  0 u32 checksum of bytes 4..56   12 u8 kind, 13..20 zero   32 u64 frame_number
+///  4 u32 payload_crc               20 u32 prev_checksum      40 u64 segment
+///  8 u32 len                       24 u64 lsn                48 u64 durable_mark
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
@@ -64,15 +57,14 @@ pub(crate) struct RecordHeader {
     /// Payload length in bytes, without padding.
     pub(crate) len: u32,
     pub(crate) kind: RecordKind,
-    pub(crate) stream: u32,
     /// Header checksum of the previous record.
     pub(crate) prev_checksum: u32,
-    /// Sequence number within the stream.
+    /// The meaning depends on `kind`. Zero in a mark.
     pub(crate) lsn: u64,
-    /// Sequence number across all streams.
-    pub(crate) position: u64,
+    /// Counts the frames of all kinds, from 1.
+    pub(crate) frame_number: u64,
     pub(crate) segment: u64,
-    /// Highest position that was synced when this record was written.
+    /// Highest frame number that was synced when this record was written.
     pub(crate) durable_mark: u64,
 }
 
@@ -102,10 +94,9 @@ impl RecordHeader {
         write_field(buffer, 4, &self.payload_crc.to_le_bytes());
         write_field(buffer, 8, &self.len.to_le_bytes());
         buffer[12] = self.kind as u8;
-        write_field(buffer, 16, &self.stream.to_le_bytes());
         write_field(buffer, 20, &self.prev_checksum.to_le_bytes());
         write_field(buffer, 24, &self.lsn.to_le_bytes());
-        write_field(buffer, 32, &self.position.to_le_bytes());
+        write_field(buffer, 32, &self.frame_number.to_le_bytes());
         write_field(buffer, 40, &self.segment.to_le_bytes());
         write_field(buffer, 48, &self.durable_mark.to_le_bytes());
 
@@ -133,17 +124,17 @@ impl RecordHeader {
             payload_crc: u32_at(bytes, 4),
             len: u32_at(bytes, 8),
             kind,
-            stream: u32_at(bytes, 16),
             prev_checksum: u32_at(bytes, 20),
             lsn: u64_at(bytes, 24),
-            position: u64_at(bytes, 32),
+            frame_number: u64_at(bytes, 32),
             segment: u64_at(bytes, 40),
             durable_mark: u64_at(bytes, 48),
         };
 
-        let is_in_range =
-            header.len as usize <= MAX_RECORD_LEN && (header.stream as usize) < MAX_STREAMS;
-        is_in_range.then_some((header, crc))
+        if header.len as usize > MAX_RECORD_LEN {
+            return None;
+        }
+        Some((header, crc))
     }
 
     /// Returns the length of the header and padded payload in bytes.
@@ -167,32 +158,15 @@ pub(crate) fn set_payload_len(bytes: &mut [u8], len: u32) {
     write_field(bytes, 8, &len.to_le_bytes());
 }
 
-/// A stream's range of retained LSNs. Both fields are zero if the stream was never used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StreamBounds {
-    pub(crate) first_needed: u64,
-    pub(crate) next_lsn: u64,
-}
-
-impl StreamBounds {
-    /// Returns whether a writer can have produced these bounds.
-    fn is_consistent(&self) -> bool {
-        if self.next_lsn == 0 {
-            // A crash may have lost the stream's first record, but not the header before it.
-            return self.first_needed <= 1;
-        }
-        self.next_lsn <= MAX_COUNTER && (1..=self.next_lsn).contains(&self.first_needed)
-    }
-}
-
 /// The header of a segment, with these byte offsets. Unused bytes are zero.
 ///
 /// ```text
-///  0 "SYNODWAL"                  40 u64 segment             80 u64 incarnation
-///  8 u32 version                 48 u64 previous_segment    88 u64 len
-/// 12 u32 checksum of the rest    56 u64 oldest_segment     128 for each of 256 streams:
-/// 16 u64 disk                    64 u64 first_position         u64 first_needed
-/// 32 u16 node                    72 u32 prev_checksum          u64 next_lsn
+///  0 "SYNODWAL"                  48 u64 previous_segment    88 u64 len
+///  8 u32 version                 56 u64 oldest_segment      96 u64 first_lsn
+/// 12 u32 checksum of the rest    64 u64 first_frame        104 u64 first_needed
+/// 16 u64 disk                    72 u32 prev_checksum      112 u64 durable_mark
+/// 32 u16 node                    80 u64 incarnation
+/// 40 u64 segment
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
@@ -203,22 +177,28 @@ pub(crate) struct SegmentHeader {
     pub(crate) previous_segment: u64,
     /// Oldest segment that was still needed when this one was started.
     pub(crate) oldest_segment: u64,
-    /// Position of the first record. If an older segment has records from this position on,
-    /// recovery ignores them.
-    pub(crate) first_position: u64,
-    /// Header checksum of the record before `first_position`.
+    /// Number of the first frame. If an older segment has frames from this number on, recovery
+    /// ignores them.
+    pub(crate) first_frame: u64,
+    /// Header checksum of the record before `first_frame`.
     pub(crate) prev_checksum: u32,
     pub(crate) incarnation: u64,
     /// Preallocated and synced file length in bytes, or zero if not recorded.
     pub(crate) len: u64,
-    pub(crate) streams: Vec<StreamBounds>,
+    /// LSN that the segment's first record has, or will have.
+    pub(crate) first_lsn: u64,
+    /// LSN of the first record that was not truncated when this header was written.
+    pub(crate) first_needed: u64,
+    /// Highest frame number that was synced when this header was written. In the copy that recovery
+    /// makes of a segment, this mark covers the copied frames.
+    pub(crate) durable_mark: u64,
 }
 
 /// The result of decoding a segment header.
 #[derive(Debug)]
 pub(crate) enum DecodedHeader {
     /// The magic bytes, version and checksum match.
-    Valid(Box<SegmentHeader>),
+    Valid(SegmentHeader),
     /// The header is unwritten, torn or corrupt.
     Invalid,
     /// The magic bytes match, but the format version is unsupported.
@@ -228,9 +208,9 @@ pub(crate) enum DecodedHeader {
 impl SegmentHeader {
     /// Returns whether a writer can have produced these numbers, which a checksum does not prove.
     pub(crate) fn is_consistent(&self) -> bool {
+        let counters = [self.first_frame, self.first_lsn, self.first_needed];
         self.previous_segment < self.segment
-            && (1..=MAX_COUNTER).contains(&self.first_position)
-            && self.streams.iter().all(StreamBounds::is_consistent)
+            && counters.iter().all(|counter| (1..=MAX_COUNTER).contains(counter))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -242,14 +222,13 @@ impl SegmentHeader {
         write_field(&mut bytes, 40, &self.segment.to_le_bytes());
         write_field(&mut bytes, 48, &self.previous_segment.to_le_bytes());
         write_field(&mut bytes, 56, &self.oldest_segment.to_le_bytes());
-        write_field(&mut bytes, 64, &self.first_position.to_le_bytes());
+        write_field(&mut bytes, 64, &self.first_frame.to_le_bytes());
         write_field(&mut bytes, 72, &self.prev_checksum.to_le_bytes());
         write_field(&mut bytes, 80, &self.incarnation.to_le_bytes());
         write_field(&mut bytes, 88, &self.len.to_le_bytes());
-        for (bounds, offset) in self.streams.iter().zip((STREAM_TABLE_OFFSET..).step_by(16)) {
-            write_field(&mut bytes, offset, &bounds.first_needed.to_le_bytes());
-            write_field(&mut bytes, offset + 8, &bounds.next_lsn.to_le_bytes());
-        }
+        write_field(&mut bytes, 96, &self.first_lsn.to_le_bytes());
+        write_field(&mut bytes, 104, &self.first_needed.to_le_bytes());
+        write_field(&mut bytes, 112, &self.durable_mark.to_le_bytes());
 
         let crc = header_crc(&bytes);
         write_field(&mut bytes, 12, &crc.to_le_bytes());
@@ -270,24 +249,20 @@ impl SegmentHeader {
             return DecodedHeader::Invalid;
         }
 
-        let bounds = |offset| StreamBounds {
-            first_needed: u64_at(bytes, offset),
-            next_lsn: u64_at(bytes, offset + 8),
-        };
-        DecodedHeader::Valid(Box::new(Self {
+        DecodedHeader::Valid(Self {
             disk: DiskId(u64_at(bytes, 16)),
             node: NodeId(u16::from_le_bytes([bytes[32], bytes[33]])),
             segment: u64_at(bytes, 40),
             previous_segment: u64_at(bytes, 48),
             oldest_segment: u64_at(bytes, 56),
-            first_position: u64_at(bytes, 64),
+            first_frame: u64_at(bytes, 64),
             prev_checksum: u32_at(bytes, 72),
             incarnation: u64_at(bytes, 80),
             len: u64_at(bytes, 88),
-            streams: (0..MAX_STREAMS)
-                .map(|stream| bounds(STREAM_TABLE_OFFSET + 16 * stream))
-                .collect(),
-        }))
+            first_lsn: u64_at(bytes, 96),
+            first_needed: u64_at(bytes, 104),
+            durable_mark: u64_at(bytes, 112),
+        })
     }
 }
 
@@ -316,13 +291,13 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
 pub(crate) fn was_written_for(
     bytes: &[u8],
     prev_checksum: u32,
-    position: u64,
+    frame_number: u64,
     segment: u64,
 ) -> bool {
     let holds = |offset, field: &[u8]| bytes.get(offset..offset + field.len()) == Some(field);
     let matches = [
         holds(20, &prev_checksum.to_le_bytes()),
-        holds(32, &position.to_le_bytes()),
+        holds(32, &frame_number.to_le_bytes()),
         holds(40, &segment.to_le_bytes()),
     ];
     matches.into_iter().filter(|is_match| *is_match).count() >= 2

@@ -1,39 +1,37 @@
 //! A crash-safe write-ahead log with group commit, and storage for snapshots.
 //!
-//! A node has one [`Wal`]. Each of its replicas appends to its own *stream*, and one sync covers
-//! the pending records of all streams.
+//! A data directory holds one replica: its [`FileLog`], its snapshots, and two small files that say
+//! whose they are. One sync covers all records that are waiting.
 //!
 //! ```
 //! use protocol::{Log, Lsn, NodeId};
-//! use wal::{Config, StreamId, Wal, await_durable};
+//! use wal::{Config, FileLog, await_durable};
 //!
 //! // A new node initializes its directory once.
 //! let dir = tempfile::tempdir()?;
 //! let node = NodeId(1);
 //! wal::init_dir(dir.path(), wal::random_disk_id(), node, &Config::small())?;
 //!
-//! let (wal, _) = Wal::open_dir(dir.path(), node, Config::small())?;
-//! let mut log = wal.stream(StreamId(0));
+//! let (mut log, _) = FileLog::open_dir(dir.path(), node, Config::small())?;
 //! log.append(b"vote");
 //! log.submit();
 //! await_durable(&mut log, Lsn(1))?; // Blocks. Async code calls `poll_durable`.
 //!
 //! // After a restart, the log returns the record.
 //! drop(log);
-//! drop(wal);
-//! let (_wal, recovered) = Wal::open_dir(dir.path(), node, Config::small())?;
-//! assert_eq!(recovered[0].records, [b"vote"]);
+//! let (_log, recovered) = FileLog::open_dir(dir.path(), node, Config::small())?;
+//! assert_eq!(recovered.records, [b"vote"]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! # Guarantees
 //!
 //! - **Durable.** A record that was reported durable survives power loss at any moment.
-//! - **Ordered.** Each stream is recovered in order, without gaps, partial records or stale data.
+//! - **Ordered.** The records are recovered in order, without gaps, partial records or stale data.
 //! - **Corruption is reported**, with file and offset, and the log does not open. Only a *torn
 //!   tail* is dropped: the incomplete last batch, which was never reported durable.
-//! - **Fail-stop.** After a failed write or sync, or on a full disk, every stream returns an error
-//!   until the log is reopened. [`space`] lets a store refuse writes before its disk is full.
+//! - **Fail-stop.** After a failed write or sync, or on a full disk, the log returns an error
+//!   until it is reopened. [`space`] lets a store refuse writes before its disk is full.
 //!   The log also fails within a second if another program removes or replaces its files.
 //!
 //! # Assumptions
@@ -81,15 +79,14 @@ pub use blocking::await_durable;
 pub use config::Config;
 pub use disk::{Disk, DiskFile, DiskUsage};
 pub use error::{Corruption, OpenError};
-pub use format::StreamId;
 pub use log::{FileLog, Wal};
 pub use production::identity::random_disk_id;
-pub use production::inspect::{Inspection, Integrity, StreamReport, verify_dir};
+pub use production::inspect::{Inspection, Integrity, verify_dir};
 pub use production::real_disk::RealDisk;
 pub use production::startup::{init, init_dir};
 pub use production::storage::NodeStorage;
 pub use production::{snapshots, space, storage};
-pub use scan::RecoveredStream;
+pub use scan::Recovered;
 pub use shared::Stats;
 pub use testing::memory_log::MemoryLog;
 #[cfg(feature = "testing")]

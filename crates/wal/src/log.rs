@@ -1,8 +1,7 @@
-//! The log's API: [`Wal`] opens the log, and [`FileLog`] appends to one *stream*, the records of
-//! one replica.
+//! The log's API: [`FileLog`] appends records, and [`Wal`] is its handle to the writer.
 //!
-//! A stream buffers records and sends them to the writer thread on `submit`. After each sync, the
-//! writer publishes the stream's durable LSN and wakes its task.
+//! The log buffers records and sends them to the writer thread on `submit`. After each sync, the
+//! writer publishes the durable LSN and wakes the log's task.
 
 use std::io;
 use std::path::Path;
@@ -16,27 +15,39 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounde
 use protocol::{Log, Lsn, NodeId};
 
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
-use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len, set_payload_len};
+use crate::format::{MAX_RECORD_LEN, RECORD_HEADER_LEN, padded_len, set_payload_len};
 use crate::production::identity::DiskIdentity;
 use crate::production::space::{SPACE_INTERVAL, Space};
-use crate::scan::RecoveredStream;
+use crate::scan::Recovered;
 use crate::shared::{Shared, Stats, WriterCommand, lock};
 use crate::writer::Writer;
-use crate::{Config, Disk, OpenError, RealDisk, StreamId, recovery};
+use crate::{Config, Disk, OpenError, RealDisk, recovery};
 
 /// How often a writer without work checks its files and its space.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node's write-ahead log, shared by all its streams.
+/// A write-ahead log in files.
 ///
-/// The writer runs until this value and every [`FileLog`] are dropped. The last drop blocks until
-/// all submitted records are written.
-pub struct Wal {
-    inner: Arc<Inner>,
+/// The writer runs until this value and every clone of its [`wal`](Self::wal) are dropped. The last
+/// drop blocks until all submitted records are written.
+pub struct FileLog {
+    wal: Arc<Wal>,
+    /// Record frames not yet sent to the writer, which completes their headers.
+    frames: Vec<u8>,
+    /// Number of bytes at the start of `frames` that were submitted. They remain here while the
+    /// writer's queue is full.
+    submitted_len: usize,
+    /// First needed LSN of a truncation not yet sent to the writer, or zero.
+    pending_truncation: u64,
+    /// The durable LSN that `poll_durable` returned last.
+    reported_lsn: u64,
+    /// Set when an oversized record is appended. The log then fails permanently.
+    append_error: Option<String>,
 }
 
-impl Wal {
-    /// Opens the log of `identity` on `disk` and returns the records of every stream.
+impl FileLog {
+    /// Opens the log of `identity` on `disk`, and returns it with its records. New records continue
+    /// after [`Recovered::last_lsn`].
     ///
     /// # Errors
     ///
@@ -46,21 +57,20 @@ impl Wal {
         disk: Arc<dyn Disk>,
         identity: &DiskIdentity,
         config: Config,
-    ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
+    ) -> Result<(Self, Recovered), OpenError> {
         let (writer, recovered) = recovery::recover(&disk, identity, &config)?;
-        let shared = writer.shared.clone();
+        let wal = Wal::start(writer)
+            .map_err(OpenError::io(&disk.location(), "start the writer's thread"))?;
 
-        let handle = if config.inline {
-            WriterHandle::Inline(Box::new(Mutex::new(writer)))
-        } else {
-            let (sender, queue) = bounded(MAX_QUEUED_COMMANDS);
-            let thread = thread::Builder::new()
-                .name("wal-writer".to_owned())
-                .spawn(move || run_writer(writer, &queue))
-                .map_err(OpenError::io(&disk.location(), "start the writer's thread"))?;
-            WriterHandle::Thread(Some(WriterThread { sender, thread }))
+        let log = Self {
+            wal: Arc::new(wal),
+            frames: Vec::new(),
+            submitted_len: 0,
+            pending_truncation: 0,
+            reported_lsn: recovered.last_lsn().0,
+            append_error: None,
         };
-        Ok((Self { inner: Arc::new(Inner { shared, handle }) }, recovered))
+        Ok((log, recovered))
     }
 
     /// Locks `dir`, checks its owner, increments the incarnation and opens the log.
@@ -72,92 +82,18 @@ impl Wal {
         dir: &Path,
         node: NodeId,
         config: Config,
-    ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
+    ) -> Result<(Self, Recovered), OpenError> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir)?);
         let identity = DiskIdentity::open(&*disk, node)?;
         Self::open(disk, &identity, config)
     }
 
-    /// Returns the handle of a stream. Its LSNs continue after [`RecoveredStream::last_lsn`], or
-    /// start at 1 for a new stream.
-    ///
-    /// # Panics
-    ///
-    /// If `id` is not less than [`MAX_STREAMS`], or the stream already has a handle.
+    /// Returns the handle to the writer, which other tasks can use while one task owns the log.
     #[must_use]
-    pub fn stream(&self, id: StreamId) -> FileLog {
-        assert!((id.0 as usize) < MAX_STREAMS, "{id} exceeds the limit of {MAX_STREAMS} streams");
-        let shared_stream = &self.inner.shared.streams[id.0 as usize];
-        assert!(
-            !shared_stream.has_handle.swap(true, Ordering::AcqRel),
-            "{id} already has a handle"
-        );
-
-        FileLog {
-            reported_lsn: shared_stream.durable_lsn.load(Ordering::Acquire),
-            inner: self.inner.clone(),
-            stream: id.0,
-            frames: Vec::new(),
-            submitted_len: 0,
-            pending_truncation: 0,
-            append_error: None,
-        }
+    pub fn wal(&self) -> &Arc<Wal> {
+        &self.wal
     }
 
-    /// Returns the current statistics.
-    #[must_use]
-    pub fn stats(&self) -> Stats {
-        let shared = &self.inner.shared;
-        let live_bytes = shared
-            .streams
-            .iter()
-            .map(|shared_stream| shared_stream.live_bytes.load(Ordering::Relaxed))
-            .sum();
-        shared.counters.read(live_bytes, lock(&shared.space).available_bytes)
-    }
-
-    /// Returns the latest measurement of the disk, without waiting for the writer thread.
-    #[must_use]
-    pub fn space(&self) -> Space {
-        if let WriterHandle::Inline(writer) = &self.inner.handle {
-            lock(writer).measure_space();
-        }
-        *lock(&self.inner.shared.space)
-    }
-
-    /// Starts a new segment even if the current one is not full. For tests and tools.
-    pub fn rotate(&self) {
-        self.inner.send(WriterCommand::Rotate);
-    }
-
-    /// Logs pending truncations and the *durable mark*, which tells recovery that the last batch
-    /// was synced.
-    ///
-    /// The writer thread does this after [`IDLE_MARK_DELAY_MS`]. With [`Config::inline`] there is
-    /// no timer, so the log's owner must call this.
-    pub fn flush_mark(&self) {
-        self.inner.send(WriterCommand::FlushMark);
-    }
-}
-
-/// The handle of one stream of a [`Wal`].
-pub struct FileLog {
-    inner: Arc<Inner>,
-    stream: u32,
-    /// Record frames not yet sent to the writer, which completes their headers.
-    frames: Vec<u8>,
-    /// Number of bytes at the start of `frames` that were submitted. They remain here while the
-    /// writer's queue is full.
-    submitted_len: usize,
-    /// First needed LSN of a truncation not yet sent to the writer, or zero.
-    pending_truncation: u64,
-    /// The durable LSN that `poll_durable` returned last.
-    reported_lsn: u64,
-    /// Set when an oversized record is appended. The stream then fails permanently.
-    append_error: Option<String>,
-}
-
-impl FileLog {
     /// Sends submitted records and the pending truncation to the writer, without blocking.
     fn send_pending(&mut self) {
         if self.try_send_pending() {
@@ -166,7 +102,7 @@ impl FileLog {
 
         // Request a wakeup, then retry: the writer may have drained the queue before the flag was
         // set.
-        self.inner.shared.streams[self.stream as usize].is_blocked.store(true, Ordering::Release);
+        self.wal.shared.is_blocked.store(true, Ordering::Release);
         self.try_send_pending();
     }
 
@@ -181,21 +117,20 @@ impl FileLog {
             return true;
         }
 
-        // The writer gets the whole buffer, so that the submitted frames are not copied. The stream
+        // The writer gets the whole buffer, so that the submitted frames are not copied. The log
         // continues in the spare buffer, with the frames that it has not submitted.
-        let shared_stream = &self.inner.shared.streams[self.stream as usize];
         let unsubmitted = self.frames.split_off(self.submitted_len);
-        let spare = std::mem::take(&mut *lock(&shared_stream.spare_buffer));
+        let spare = std::mem::take(&mut *lock(&self.wal.shared.spare_buffer));
         let frames = std::mem::replace(&mut self.frames, spare);
         self.frames.extend_from_slice(&unsubmitted);
 
-        match self.inner.try_send(WriterCommand::Append { stream: self.stream, frames }) {
+        match self.wal.try_send(WriterCommand::Append { frames }) {
             Ok(()) => {
                 self.submitted_len = 0;
                 true
             }
-            // The queue is full, so the stream takes its buffer back.
-            Err(WriterCommand::Append { mut frames, .. }) => {
+            // The queue is full, so the log takes its buffer back.
+            Err(WriterCommand::Append { mut frames }) => {
                 frames.extend_from_slice(&unsubmitted);
                 self.frames = frames;
                 false
@@ -210,35 +145,33 @@ impl FileLog {
             return true;
         }
 
-        let command =
-            WriterCommand::Truncate { stream: self.stream, first_needed: self.pending_truncation };
-        if self.inner.try_send(command).is_err() {
+        let command = WriterCommand::Truncate { first_needed: self.pending_truncation };
+        if self.wal.try_send(command).is_err() {
             return false;
         }
         self.pending_truncation = 0;
         true
     }
 
-    /// Stores the waker that the writer wakes when this stream can make progress.
+    /// Stores the waker that the writer wakes when the log can make progress.
     fn register_waker(&self, waker: &Waker) {
-        let mut registered = lock(&self.inner.shared.streams[self.stream as usize].waker);
+        let mut registered = lock(&self.wal.shared.waker);
         match &mut *registered {
             Some(old) => old.clone_from(waker),
             None => *registered = Some(waker.clone()),
         }
     }
 
-    /// Returns the stream's error, or its durable LSN if that advanced since the last report.
+    /// Returns the log's error, or its durable LSN if that advanced since the last report.
     fn take_update(&mut self) -> Option<io::Result<Lsn>> {
-        if let Some(error) = self.inner.shared.failure() {
+        if let Some(error) = self.wal.shared.failure() {
             return Some(Err(error));
         }
         if let Some(reason) = &self.append_error {
             return Some(Err(io::Error::new(io::ErrorKind::InvalidInput, reason.clone())));
         }
 
-        let shared_stream = &self.inner.shared.streams[self.stream as usize];
-        let durable = shared_stream.durable_lsn.load(Ordering::Acquire);
+        let durable = self.wal.shared.durable_lsn.load(Ordering::Acquire);
         if durable <= self.reported_lsn {
             return None;
         }
@@ -302,21 +235,17 @@ impl Drop for FileLog {
         if self.submitted_len > 0 {
             self.frames.truncate(self.submitted_len);
             let frames = std::mem::take(&mut self.frames);
-            self.inner.send(WriterCommand::Append { stream: self.stream, frames });
+            self.wal.send(WriterCommand::Append { frames });
         }
         if self.pending_truncation > 0 {
-            self.inner.send(WriterCommand::Truncate {
-                stream: self.stream,
-                first_needed: self.pending_truncation,
-            });
+            self.wal.send(WriterCommand::Truncate { first_needed: self.pending_truncation });
         }
-
-        self.inner.shared.streams[self.stream as usize].has_handle.store(false, Ordering::Release);
     }
 }
 
-/// What a [`Wal`] shares with its [`FileLog`]s. Dropping this value stops the writer.
-struct Inner {
+/// The handle to the writer of a [`FileLog`], for its statistics and its free space. Dropping it
+/// stops the writer.
+pub struct Wal {
     shared: Arc<Shared>,
     handle: WriterHandle,
 }
@@ -335,7 +264,50 @@ struct WriterThread {
     thread: JoinHandle<()>,
 }
 
-impl Inner {
+impl Wal {
+    /// Starts the writer's thread, unless the writer runs inline.
+    fn start(writer: Writer) -> io::Result<Self> {
+        let shared = Arc::clone(&writer.shared);
+        if writer.config.inline {
+            return Ok(Self { shared, handle: WriterHandle::Inline(Box::new(Mutex::new(writer))) });
+        }
+
+        let (sender, queue) = bounded(MAX_QUEUED_COMMANDS);
+        let thread = thread::Builder::new()
+            .name("wal-writer".to_owned())
+            .spawn(move || run_writer(writer, &queue))?;
+        Ok(Self { shared, handle: WriterHandle::Thread(Some(WriterThread { sender, thread })) })
+    }
+
+    /// Returns the current statistics.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.shared.counters.read(lock(&self.shared.space).available_bytes)
+    }
+
+    /// Returns the latest measurement of the disk, without waiting for the writer thread.
+    #[must_use]
+    pub fn space(&self) -> Space {
+        if let WriterHandle::Inline(writer) = &self.handle {
+            lock(writer).measure_space();
+        }
+        *lock(&self.shared.space)
+    }
+
+    /// Starts a new segment even if the current one is not full. For tests and tools.
+    pub fn rotate(&self) {
+        self.send(WriterCommand::Rotate);
+    }
+
+    /// Logs a pending truncation and the *durable mark*, which tells recovery that the last batch
+    /// was synced.
+    ///
+    /// The writer thread does this after [`IDLE_MARK_DELAY_MS`]. With [`Config::inline`] there is
+    /// no timer, so the log's owner must call this.
+    pub fn flush_mark(&self) {
+        self.send(WriterCommand::FlushMark);
+    }
+
     /// Sends a command, blocking while the queue is full.
     fn send(&self, command: WriterCommand) {
         match &self.handle {
@@ -371,7 +343,7 @@ impl Inner {
     }
 }
 
-impl Drop for Inner {
+impl Drop for Wal {
     fn drop(&mut self) {
         if let WriterHandle::Thread(running) = &mut self.handle
             && let Some(WriterThread { sender, thread }) = running.take()

@@ -8,16 +8,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use crate::format::{
-    MAX_STREAMS, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds, segment_name,
-};
+use crate::format::{RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_name};
 use crate::production::identity::DiskIdentity;
 use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
-use crate::scan::{RecoveredStream, Scan, ScannedSegment, ScannedStream};
+use crate::scan::{Recovered, Scan, ScannedSegment};
 use crate::shared::Shared;
-use crate::writer::{StreamState, Writer};
+use crate::writer::Writer;
 use crate::{Config, Disk, OpenError};
 
 /// The free space needed to rewrite the small files of a data directory, such as the identity.
@@ -72,36 +69,31 @@ pub(crate) fn create_first_segment(
         segment: number,
         previous_segment: 0,
         oldest_segment: number,
-        first_position: 1,
+        first_frame: 1,
         prev_checksum: 0,
         incarnation: identity.incarnation,
         len,
-        streams: vec![StreamBounds::default(); MAX_STREAMS],
+        first_lsn: 1,
+        first_needed: 1,
+        durable_mark: 0,
     };
     file.write_at(0, &header.encode())?;
     file.sync()
 }
 
-/// Recovers the log on `disk`. Returns its writer and the records of every stream.
+/// Recovers the log on `disk`. Returns its writer and its records.
 pub(crate) fn recover(
     disk: &Arc<dyn Disk>,
     identity: &DiskIdentity,
     config: &Config,
-) -> Result<(Writer, Vec<RecoveredStream>), OpenError> {
+) -> Result<(Writer, Recovered), OpenError> {
     config.validate()?;
 
     let dir = disk.location();
     let mut scan = Scan::read(&**disk, identity)?;
     let writer = resume_in_new_segment(disk, identity, config, &mut scan)
         .map_err(OpenError::io(&dir, "start a new log segment"))?;
-
-    // Every recovered record is durable now, so each stream's handle starts after its last record.
-    for (stream, state) in scan.used_streams() {
-        let shared_stream = &writer.shared.streams[stream.0 as usize];
-        shared_stream.durable_lsn.store(state.next_lsn - 1, Ordering::Release);
-        writer.shared.set_live_bytes(stream.0, writer.streams[stream.0 as usize].live_bytes);
-    }
-    Ok((writer, scan.into_recovered_streams()))
+    Ok((writer, scan.into_recovered()))
 }
 
 /// Copies the last segment into a new one and returns a writer that continues there.
@@ -113,41 +105,43 @@ fn resume_in_new_segment(
 ) -> io::Result<Writer> {
     remove_unused_files(&**disk, scan)?;
 
-    // The writer starts as if the last segment had never been written.
-    let SegmentHeader { first_position, prev_checksum, .. } =
+    // The writer's frames start as if the last segment had never been written.
+    let SegmentHeader { first_frame, prev_checksum, first_lsn, .. } =
         scan.segments.last().expect("a log has a segment").header;
     let mut segments = open_segments(&**disk, mem::take(&mut scan.segments))?;
-    let mut replaced = segments.pop_back().expect("a log has a segment");
+    let replaced = segments.pop_back().expect("a log has a segment");
     let number = scan.highest_segment + 1;
     // The copy is no larger than the original, so that restarts do not make a small log grow.
     let copied_len = (SEGMENT_HEADER_LEN + scan.last_frames.len()) as u64;
     let segment_len = config.segment_len(replaced.len).max(copied_len);
     let mut writer = Writer {
-        shared: Arc::new(Shared::default()),
+        // Every recovered record is durable before the writer is returned.
+        shared: Arc::new(Shared::new(scan.records.next_lsn - 1)),
         config: *config,
         identity: *identity,
-        streams: scan.streams.iter().map(stream_state).collect(),
+        next_lsn: scan.records.next_lsn,
+        first_needed: scan.records.first_needed,
+        logged_first_needed: scan.records.first_needed,
+        durable_first_needed: scan.records.first_needed,
         segments,
         pool: SegmentPool::new(disk.clone(), *config, number, segment_len)?,
         offset: SEGMENT_HEADER_LEN,
         buffer: Vec::new(),
-        position: first_position - 1,
+        last_frame: first_frame - 1,
         prev_checksum,
-        durable_mark: first_position - 1,
+        durable_mark: first_frame - 1,
         needs_mark: true,
-        streams_to_notify: Vec::new(),
         is_space_low: false,
         recent_batches: Vec::new(),
     };
 
     // The copy takes the place of the last segment.
     let FreeSegment { len, file, .. } = create_segment(&**disk, number, segment_len)?;
-    let highest_lsns = mem::take(&mut replaced.highest_lsns);
-    let copy = LiveSegment { number, len, file, first_position, highest_lsns };
+    let copy = LiveSegment { number, len, file, first_lsn };
     writer.write_copy(copy, &mut scan.last_frames)?;
     writer.pool.release(replaced, writer.is_space_low);
 
-    // An empty batch reclaims the segments that are no longer needed.
+    // An empty batch releases the segments that are no longer needed.
     writer.measure_space();
     if !writer.write_batch(&mut Vec::new()) {
         return Err(writer.shared.failure().unwrap_or_else(|| io::Error::other("unknown error")));
@@ -162,39 +156,26 @@ fn open_segments(
     scanned: Vec<ScannedSegment>,
 ) -> io::Result<VecDeque<LiveSegment>> {
     let mut segments = VecDeque::new();
-    for ScannedSegment { header, len, highest_lsns } in scanned {
+    for ScannedSegment { header, len } in scanned {
         segments.push_back(LiveSegment {
             number: header.segment,
             len,
             file: disk.open(&segment_name(header.segment))?,
-            first_position: header.first_position,
-            highest_lsns,
+            first_lsn: header.first_lsn,
         });
     }
     Ok(segments)
-}
-
-/// Returns the writer's state for a stream that was just recovered.
-fn stream_state(stream: &ScannedStream) -> StreamState {
-    let lengths: VecDeque<u32> =
-        stream.records.values().map(|record| record.len() as u32).collect();
-    StreamState {
-        first_needed: stream.first_needed,
-        next_lsn: stream.next_lsn,
-        logged_first_needed: stream.first_needed,
-        durable_first_needed: stream.first_needed,
-        live_bytes: lengths.iter().map(|len| u64::from(*len)).sum(),
-        lengths,
-    }
 }
 
 impl Writer {
     /// Writes `frames`, the records of the old last segment, into the empty segment `copy`, and
     /// makes `copy` the current segment.
     fn write_copy(&mut self, copy: LiveSegment, frames: &mut [u8]) -> io::Result<()> {
-        let header =
-            self.segment_header(copy.number, copy.len, copy.first_position, self.prev_checksum);
+        let mut header = self.segment_header(copy.number, copy.len);
         self.rewrite_headers(copy.number, frames);
+        // Unlike a new segment, the copy already has records when its header is written.
+        header.first_lsn = copy.first_lsn;
+        header.durable_mark = self.last_frame;
 
         // The new header supersedes the old segment, so the copy must be synced before the header is
         // written.
@@ -205,19 +186,19 @@ impl Writer {
         copy.file.write_at(0, &header.encode())?;
         copy.file.sync()?;
 
-        self.durable_mark = self.position;
+        self.durable_mark = self.last_frame;
         self.offset += frames.len();
         self.segments.push_back(copy);
         Ok(())
     }
 
-    /// Re-encodes the record headers for segment `number`. Positions, durable marks and payloads stay
-    /// the same.
+    /// Re-encodes the record headers for segment `number`. Frame numbers, durable marks and payloads
+    /// stay the same.
     fn rewrite_headers(&mut self, number: u64, frames: &mut [u8]) {
         let mut offset = 0;
         while offset < frames.len() {
             let (old, _) = RecordHeader::decode(&frames[offset..]).expect("the scan verified it");
-            self.position += 1;
+            self.last_frame += 1;
             let header = RecordHeader { segment: number, prev_checksum: self.prev_checksum, ..old };
             self.prev_checksum = header.encode(&mut frames[offset..]);
             offset += header.frame_len();

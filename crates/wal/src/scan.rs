@@ -1,46 +1,44 @@
 //! Reads a log without modifying it, and distinguishes a torn tail from corruption.
 //!
-//! A record's *position* is its sequence number across all streams. Every record also carries the
-//! *durable mark*: the highest position that was synced when the record was written. An invalid
-//! record that a later durable mark covers may have been acknowledged, so it is corruption.
-//! Otherwise it is a *torn tail*, part of a last batch that a crash interrupted, and is dropped.
+//! Every record has a *frame number*, and carries the *durable mark*: the highest frame number that
+//! was synced when the record was written. An invalid record that a later durable mark covers may
+//! have been acknowledged, so it is corruption. Otherwise it is a *torn tail*, part of a last batch
+//! that a crash interrupted, and is dropped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use protocol::Lsn;
 
 use crate::disk::read_file;
 use crate::error::Corruption;
 use crate::format::{
-    DecodedHeader, MAX_STREAMS, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
-    SegmentHeader, VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
+    DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
+    VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
 };
 use crate::production::identity::DiskIdentity;
-use crate::{Disk, OpenError, StreamId};
+use crate::{Disk, OpenError};
 
 /// A segment that is part of the log.
 pub(crate) struct ScannedSegment {
     pub(crate) header: SegmentHeader,
     pub(crate) len: u64,
-    /// Highest LSN of each stream in this segment.
-    pub(crate) highest_lsns: BTreeMap<u32, u64>,
 }
 
-/// The records of one stream scanned so far.
-#[derive(Default)]
-pub(crate) struct ScannedStream {
+/// The records that the scan has found so far.
+pub(crate) struct ScannedRecords {
+    /// LSN of the first record that is not truncated.
     pub(crate) first_needed: u64,
+    /// LSN that the next record must have.
     pub(crate) next_lsn: u64,
-    /// Records from `first_needed` on, by LSN. One that compaction has moved is missing until the
-    /// scan reaches its copy.
-    pub(crate) records: BTreeMap<u64, Vec<u8>>,
+    /// The payloads of the records that are not truncated. The last one precedes `next_lsn`.
+    pub(crate) payloads: VecDeque<Vec<u8>>,
 }
 
 /// The result of scanning a log.
 pub(crate) struct Scan {
     /// Oldest first; never empty.
     pub(crate) segments: Vec<ScannedSegment>,
-    pub(crate) streams: Vec<ScannedStream>,
+    pub(crate) records: ScannedRecords,
     /// The concatenated frames of the valid records in the last segment.
     pub(crate) last_frames: Vec<u8>,
     /// Segment files that are preallocated or no longer needed.
@@ -48,9 +46,9 @@ pub(crate) struct Scan {
     pub(crate) highest_segment: u64,
     /// The place of a partially written record at the end of the log.
     pub(crate) torn_tail: Option<TornTail>,
-    /// Position of the last valid record.
-    pub(crate) position: u64,
-    /// Highest position that is proven durable.
+    /// Number of the last valid frame.
+    pub(crate) last_frame: u64,
+    /// Highest frame number that is proven durable.
     pub(crate) durable_mark: u64,
 }
 
@@ -68,7 +66,7 @@ struct Cursor {
     /// Header checksum of the previous record.
     prev_checksum: u32,
     offset: usize,
-    position: u64,
+    frame_number: u64,
 }
 
 impl Scan {
@@ -91,12 +89,13 @@ impl Scan {
         let unused = headers.keys().copied().filter(|number| !is_live(*number));
         let mut scan = Self {
             segments: Vec::new(),
-            streams: (0..MAX_STREAMS).map(|_| ScannedStream::default()).collect(),
+            // The records before the oldest segment are gone.
+            records: ScannedRecords::starting_at(live[0].first_lsn),
             last_frames: Vec::new(),
             unused_files: unused.map(segment_name).collect(),
             highest_segment: headers.keys().next_back().copied().unwrap_or(0),
             torn_tail: None,
-            position: 0,
+            last_frame: 0,
             durable_mark: 0,
         };
 
@@ -109,29 +108,19 @@ impl Scan {
         }
 
         // The segments that were read are intact, but a newer or an older segment may be lost.
-        if scan.position < proven.position {
-            return Err(corrupt_header(dir, segment_name(proven.segment), scan.position + 1));
+        if scan.last_frame < proven.frame_number {
+            return Err(corrupt_header(dir, segment_name(proven.segment), scan.last_frame + 1));
         }
         scan.check_no_gaps(&dir)?;
         Ok(scan)
     }
 
-    /// Returns the streams that ever held a record.
-    pub(crate) fn used_streams(&self) -> impl Iterator<Item = (StreamId, &ScannedStream)> {
-        (0u32..).map(StreamId).zip(&self.streams).filter(|(_, stream)| stream.next_lsn > 0)
-    }
-
-    /// Returns the retained records of each stream that ever held a record.
-    pub(crate) fn into_recovered_streams(self) -> Vec<RecoveredStream> {
-        (0u32..)
-            .zip(self.streams)
-            .filter(|(_, stream)| stream.next_lsn > 0)
-            .map(|(id, stream)| RecoveredStream {
-                stream: StreamId(id),
-                first_lsn: Lsn(stream.first_needed),
-                records: stream.records.into_values().collect(),
-            })
-            .collect()
+    /// Returns the records that are not truncated.
+    pub(crate) fn into_recovered(self) -> Recovered {
+        Recovered {
+            first_lsn: Lsn(self.records.first_needed),
+            records: self.records.payloads.into(),
+        }
     }
 
     /// Reads the records of one segment, and checks that they end where they should.
@@ -148,63 +137,51 @@ impl Scan {
     ) -> Result<(), Corruption> {
         check_file_len(bytes, name, header)?;
 
-        self.apply_stream_bounds(header);
-        // The writer begins a segment only after it has synced all earlier records.
-        self.durable_mark = header.first_position - 1;
-
-        let mut scanned = ScannedSegment {
-            header: header.clone(),
-            len: bytes.len() as u64,
-            highest_lsns: BTreeMap::new(),
+        let start = Cursor {
+            offset: SEGMENT_HEADER_LEN,
+            frame_number: header.first_frame,
+            prev_checksum: header.prev_checksum,
         };
-        let end_position = next.map(|next| next.first_position);
-        let cursor = self.scan_records(bytes, name, &mut scanned, end_position, visit)?;
-        self.position = cursor.position - 1;
+        if header.first_lsn != self.records.next_lsn {
+            return Err(corruption_at(name, bytes, &start, "records before it are missing"));
+        }
+        self.records.truncate_prefix(header.first_needed);
+        self.durable_mark = header.durable_mark;
 
-        // For the same reason, only the last segment can have a torn tail.
+        let end_frame = next.map(|next| next.first_frame);
+        let cursor = self.scan_records(bytes, name, header.segment, start, end_frame, visit)?;
+        self.last_frame = cursor.frame_number - 1;
+
+        // The writer begins a segment only after it has synced all earlier records. So only the last
+        // segment can have a torn tail.
         match next {
             Some(next) => check_finished_segment(bytes, name, &cursor, next)?,
-            None => self.classify_tail(bytes, name, &scanned, &cursor)?,
+            None => self.classify_tail(bytes, name, header.segment, &cursor)?,
         }
-        self.segments.push(scanned);
+        if header.durable_mark >= cursor.frame_number {
+            let reason = "the segment's header proves that it was durable";
+            return Err(corruption_at(name, bytes, &cursor, reason));
+        }
+
+        self.segments.push(ScannedSegment { header: header.clone(), len: bytes.len() as u64 });
         Ok(())
     }
 
-    /// Applies the truncations that a segment's header notes. The oldest header also says at which
-    /// LSN each stream continues, because the earlier records are gone.
-    fn apply_stream_bounds(&mut self, header: &SegmentHeader) {
-        let is_oldest = self.segments.is_empty();
-        for (stream, bounds) in self.streams.iter_mut().zip(&header.streams) {
-            // Take `next_lsn` only from the oldest header. A header written by recovery already
-            // counts the copied records that follow it.
-            if is_oldest && bounds.next_lsn > 0 {
-                stream.next_lsn = bounds.next_lsn;
-                stream.first_needed = bounds.first_needed;
-            }
-            stream.truncate_prefix(bounds.first_needed);
-        }
-    }
-
-    /// Reads a segment's records, and returns the place after the last of them. Stops at the first
-    /// invalid record, or at `end_position`, where the next segment takes over.
+    /// Reads the records of `segment` from `cursor` on, and returns the place after the last of them.
+    /// Stops at the first invalid record, or at `end_frame`, where the next segment takes over.
     fn scan_records(
         &mut self,
         bytes: &[u8],
         name: &str,
-        scanned: &mut ScannedSegment,
-        end_position: Option<u64>,
+        segment: u64,
+        mut cursor: Cursor,
+        end_frame: Option<u64>,
         visit: Visitor<'_>,
     ) -> Result<Cursor, Corruption> {
-        let mut cursor = Cursor {
-            offset: SEGMENT_HEADER_LEN,
-            position: scanned.header.first_position,
-            prev_checksum: scanned.header.prev_checksum,
-        };
-
-        while Some(cursor.position) != end_position {
+        while Some(cursor.frame_number) != end_frame {
             let expected = ExpectedRecord {
-                segment: scanned.header.segment,
-                position: cursor.position,
+                segment,
+                frame_number: cursor.frame_number,
                 prev_checksum: cursor.prev_checksum,
             };
             let Some((header, checksum)) = verify_record(&bytes[cursor.offset..], &expected) else {
@@ -212,13 +189,13 @@ impl Scan {
             };
 
             let payload = &bytes[cursor.offset + RECORD_HEADER_LEN..][..header.len as usize];
-            let Some(body) = self.apply_record(&header, payload, scanned) else {
+            let Some(body) = self.records.apply(&header, payload) else {
                 return Err(corruption_at(name, bytes, &cursor, "records before it are missing"));
             };
             visit(&InspectedRecord {
                 file: name,
                 offset: cursor.offset as u64,
-                position: header.position,
+                frame_number: header.frame_number,
                 durable_mark: header.durable_mark,
                 body,
             });
@@ -226,39 +203,11 @@ impl Scan {
 
             cursor = Cursor {
                 offset: cursor.offset + header.frame_len(),
-                position: cursor.position + 1,
+                frame_number: cursor.frame_number + 1,
                 prev_checksum: checksum,
             };
         }
         Ok(cursor)
-    }
-
-    /// Applies a valid record of the segment `scanned` to its stream, and returns the record's
-    /// contents. Returns `None` if the record would leave a gap in its stream.
-    fn apply_record<'a>(
-        &mut self,
-        header: &RecordHeader,
-        payload: &'a [u8],
-        scanned: &mut ScannedSegment,
-    ) -> Option<RecordBody<'a>> {
-        let id = StreamId(header.stream);
-        let stream = &mut self.streams[header.stream as usize];
-        match header.kind {
-            RecordKind::Mark => Some(RecordBody::Mark),
-            RecordKind::Truncate => {
-                stream.truncate_prefix(header.lsn);
-                Some(RecordBody::Truncate { stream: id, first_needed: Lsn(header.lsn) })
-            }
-            RecordKind::Data => {
-                let lsn = header.lsn;
-                if !stream.insert(lsn, payload) {
-                    return None;
-                }
-                let highest = scanned.highest_lsns.entry(header.stream).or_default();
-                *highest = (*highest).max(lsn);
-                Some(RecordBody::Data { stream: id, lsn: Lsn(lsn), payload })
-            }
-        }
     }
 
     /// Classifies the end of the last segment as clean, torn or corrupt, and extracts its records.
@@ -268,92 +217,105 @@ impl Scan {
     ///
     /// # Errors
     ///
-    /// The [`corruption_at`] the cursor, if a later record proves that its position was durable.
+    /// The [`corruption_at`] the cursor, if a later record proves that its frame was durable.
     fn classify_tail(
         &mut self,
         bytes: &[u8],
         name: &str,
-        scanned: &ScannedSegment,
+        segment: u64,
         cursor: &Cursor,
     ) -> Result<(), Corruption> {
-        let segment = scanned.header.segment;
         if let Some(proof_offset) =
-            find_durability_proof(bytes, cursor.offset, segment, cursor.position)
+            find_durability_proof(bytes, cursor.offset, segment, cursor.frame_number)
         {
             let reason = format!("the record at byte {proof_offset} proves that it was durable");
             return Err(corruption_at(name, bytes, cursor, &reason));
         }
 
-        // Nothing proves that the cursor's position was durable, so the log ends here.
+        // Nothing proves that the cursor's frame was durable, so the log ends here.
         let tail = &bytes[cursor.offset..];
-        if was_written_for(tail, cursor.prev_checksum, cursor.position, segment) {
+        if was_written_for(tail, cursor.prev_checksum, cursor.frame_number, segment) {
             self.torn_tail = Some(TornTail { file: name.to_owned(), offset: cursor.offset });
         }
         self.last_frames = bytes[SEGMENT_HEADER_LEN..cursor.offset].to_vec();
         Ok(())
     }
 
-    /// Checks that every stream has all its retained records. A gap means an acknowledged record
+    /// Checks that the log has all records that are not truncated. A gap means an acknowledged record
     /// was lost.
     fn check_no_gaps(&self, dir: &str) -> Result<(), OpenError> {
-        for (id, stream) in (0..).zip(&self.streams) {
-            if let Some(lsn) = stream.first_missing() {
-                let oldest = &self.segments[0].header;
-                let corruption = Corruption {
-                    file: segment_name(oldest.segment),
-                    offset: 0,
-                    position: oldest.first_position,
-                    record: Some((id, lsn)),
-                    reason: "no segment holds this record; an older file is missing".to_owned(),
-                };
-                return Err(OpenError::Corrupt { dir: dir.to_owned(), corruption });
-            }
-        }
-        Ok(())
+        let Some(lsn) = self.records.first_missing() else { return Ok(()) };
+
+        let oldest = &self.segments[0].header;
+        let corruption = Corruption {
+            file: segment_name(oldest.segment),
+            offset: 0,
+            frame_number: oldest.first_frame,
+            lsn: Some(Lsn(lsn)),
+            reason: "no segment holds this record; an older file is missing".to_owned(),
+        };
+        Err(OpenError::Corrupt { dir: dir.to_owned(), corruption })
     }
 }
 
-impl ScannedStream {
-    /// Stores the stream's next record, or a copy of an earlier one. Returns `false` if `lsn` would
-    /// leave a gap.
-    fn insert(&mut self, lsn: u64, payload: &[u8]) -> bool {
-        if self.next_lsn == 0 {
-            self.first_needed = 1;
-            self.next_lsn = 1;
-        }
-        if lsn > self.next_lsn {
-            return false;
-        }
+impl ScannedRecords {
+    /// Begins a scan whose first record has the LSN `next_lsn`.
+    fn starting_at(next_lsn: u64) -> Self {
+        Self { first_needed: 1, next_lsn, payloads: VecDeque::new() }
+    }
 
-        self.next_lsn = self.next_lsn.max(lsn + 1);
-        if lsn >= self.first_needed {
-            self.records.insert(lsn, payload.to_vec());
+    /// Applies a valid frame, and returns its contents. Returns `None` if it holds a record that is
+    /// not the next one.
+    fn apply<'a>(&mut self, header: &RecordHeader, payload: &'a [u8]) -> Option<RecordBody<'a>> {
+        match header.kind {
+            RecordKind::Mark => Some(RecordBody::Mark),
+            RecordKind::Truncate => {
+                self.truncate_prefix(header.lsn);
+                Some(RecordBody::Truncate { first_needed: Lsn(header.lsn) })
+            }
+            RecordKind::Data => {
+                let lsn = header.lsn;
+                if lsn != self.next_lsn {
+                    return None;
+                }
+                self.next_lsn += 1;
+                if lsn >= self.first_needed {
+                    self.payloads.push_back(payload.to_vec());
+                }
+                Some(RecordBody::Data { lsn: Lsn(lsn), payload })
+            }
         }
-        true
     }
 
     fn truncate_prefix(&mut self, first_needed: u64) {
-        self.records = self.records.split_off(&first_needed);
         self.first_needed = self.first_needed.max(first_needed);
+        while !self.payloads.is_empty() && self.first_found() < self.first_needed {
+            self.payloads.pop_front();
+        }
+    }
+
+    /// Returns the LSN of the first of the `payloads`.
+    fn first_found(&self) -> u64 {
+        self.next_lsn - self.payloads.len() as u64
     }
 
     /// Returns the LSN of the first record that the scan should have found, but has not.
     fn first_missing(&self) -> Option<u64> {
         // Only records that were appended can have been truncated.
-        if self.first_needed > self.next_lsn.max(1) {
+        if self.first_needed > self.next_lsn {
             return Some(self.next_lsn);
         }
-
-        // The keys are sorted, so they match the expected LSNs one by one up to the first gap.
-        let mut found = self.records.keys();
-        (self.first_needed..self.next_lsn).find(|lsn| found.next() != Some(lsn))
+        if self.first_needed < self.first_found() {
+            return Some(self.first_needed);
+        }
+        None
     }
 }
 
 /// Header fields that the next record must have. They rule out stale records in a recycled segment.
 struct ExpectedRecord {
     segment: u64,
-    position: u64,
+    frame_number: u64,
     prev_checksum: u32,
 }
 
@@ -364,7 +326,7 @@ struct ExpectedRecord {
 fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeader, u32)> {
     let (header, checksum) = RecordHeader::decode(bytes)?;
     let is_expected = header.segment == expected.segment
-        && header.position == expected.position
+        && header.frame_number == expected.frame_number
         && header.prev_checksum == expected.prev_checksum;
     if !is_expected {
         return None;
@@ -378,17 +340,22 @@ fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeade
 }
 
 /// Returns the offset of an intact record header of `segment`, at or after `from`, whose durable
-/// mark covers `position`. The record's payload may be damaged.
+/// mark covers `frame_number`. The record's payload may be damaged.
 ///
 /// Tries every 8-byte boundary, because an invalid record's length cannot be trusted.
-fn find_durability_proof(bytes: &[u8], from: usize, segment: u64, position: u64) -> Option<usize> {
+fn find_durability_proof(
+    bytes: &[u8],
+    from: usize,
+    segment: u64,
+    frame_number: u64,
+) -> Option<usize> {
     let last = bytes.len().checked_sub(RECORD_HEADER_LEN)?;
     for offset in (from..=last).step_by(8) {
         let candidate = &bytes[offset..];
         if peek_segment_number(candidate) == segment
             && let Some((header, _)) = RecordHeader::decode(candidate)
-            && header.position > position
-            && header.durable_mark >= position
+            && header.frame_number > frame_number
+            && header.durable_mark >= frame_number
         {
             return Some(offset);
         }
@@ -402,7 +369,7 @@ fn check_file_len(bytes: &[u8], name: &str, header: &SegmentHeader) -> Result<()
     if (bytes.len() as u64) < header.len {
         let cursor = Cursor {
             offset: bytes.len(),
-            position: header.first_position,
+            frame_number: header.first_frame,
             prev_checksum: header.prev_checksum,
         };
         let reason = format!("the file is shorter than its original {} bytes", header.len);
@@ -419,7 +386,7 @@ fn check_finished_segment(
     cursor: &Cursor,
     next: &SegmentHeader,
 ) -> Result<(), Corruption> {
-    if cursor.position != next.first_position {
+    if cursor.frame_number != next.first_frame {
         return Err(corruption_at(name, bytes, cursor, "invalid record in a finished segment"));
     }
     if cursor.prev_checksum != next.prev_checksum {
@@ -431,15 +398,15 @@ fn check_finished_segment(
 
 /// Describes corruption at `cursor` in the file `name`. Names the record if its header is intact.
 fn corruption_at(name: &str, bytes: &[u8], cursor: &Cursor, reason: &str) -> Corruption {
-    let record = match RecordHeader::decode(&bytes[cursor.offset..]) {
-        Some((header, _)) if header.kind == RecordKind::Data => Some((header.stream, header.lsn)),
+    let lsn = match RecordHeader::decode(&bytes[cursor.offset..]) {
+        Some((header, _)) if header.kind == RecordKind::Data => Some(Lsn(header.lsn)),
         _ => None,
     };
     Corruption {
         file: name.to_owned(),
         offset: cursor.offset as u64,
-        position: cursor.position,
-        record,
+        frame_number: cursor.frame_number,
+        lsn,
         reason: reason.to_owned(),
     }
 }
@@ -490,13 +457,13 @@ fn read_segment_header(
         return Err(OpenError::WrongOwner { dir, file, found, expected });
     }
     if !header.is_consistent() {
-        return Err(corrupt_header(dir, file, header.first_position));
+        return Err(corrupt_header(dir, file, header.first_frame));
     }
     // A recycled file keeps its old header until the writer starts using it.
     if header.segment != number {
         return Ok(None);
     }
-    Ok(Some(*header))
+    Ok(Some(header))
 }
 
 /// The segment files that form the log.
@@ -504,14 +471,14 @@ struct SegmentChain {
     /// The headers of the segments, oldest first.
     live: Vec<SegmentHeader>,
     /// Highest durable mark found in newer files that lack a valid header. If the live segments end
-    /// before this position, durable records were lost.
-    proven: ProvenPosition,
+    /// before this frame, durable records were lost.
+    proven: ProvenMark,
 }
 
-/// A durable mark, and the file in which it was found. Position 0 proves nothing.
+/// A durable mark, and the file in which it was found. The mark 0 proves nothing.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct ProvenPosition {
-    position: u64,
+struct ProvenMark {
+    frame_number: u64,
     segment: u64,
 }
 
@@ -527,8 +494,8 @@ fn link_segments(disk: &dyn Disk, headers: &SegmentHeaders) -> Result<SegmentCha
     let proven = highest_durable_mark(disk, later_files)?;
 
     let Some(newest) = newest else {
-        if proven.position > 0 {
-            return Err(corrupt_header(dir, segment_name(proven.segment), proven.position));
+        if proven.frame_number > 0 {
+            return Err(corrupt_header(dir, segment_name(proven.segment), proven.frame_number));
         }
         let reason = "no log segment has a valid header".to_owned();
         return Err(OpenError::PartiallyInitialized { dir, reason });
@@ -544,7 +511,7 @@ fn link_segments(disk: &dyn Disk, headers: &SegmentHeaders) -> Result<SegmentCha
         };
         let Some(previous) = file_header else {
             let file = segment_name(current.previous_segment);
-            return Err(corrupt_header(dir, file, current.first_position));
+            return Err(corrupt_header(dir, file, current.first_frame));
         };
         live.push(previous.clone());
         current = previous;
@@ -557,14 +524,14 @@ fn link_segments(disk: &dyn Disk, headers: &SegmentHeaders) -> Result<SegmentCha
 fn highest_durable_mark(
     disk: &dyn Disk,
     segments: impl Iterator<Item = u64>,
-) -> Result<ProvenPosition, OpenError> {
+) -> Result<ProvenMark, OpenError> {
     let dir = disk.location();
-    let mut highest = ProvenPosition::default();
+    let mut highest = ProvenMark::default();
     for segment in segments {
         let file = segment_name(segment);
         let bytes = read_file(disk, &file).map_err(OpenError::io(&dir, format!("read {file}")))?;
         for header in record_headers(&bytes, segment) {
-            highest = highest.max(ProvenPosition { position: header.durable_mark, segment });
+            highest = highest.max(ProvenMark { frame_number: header.durable_mark, segment });
         }
     }
     Ok(highest)
@@ -579,43 +546,41 @@ fn record_headers(bytes: &[u8], segment: u64) -> impl Iterator<Item = RecordHead
         .map(|(header, _)| header)
 }
 
-fn corrupt_header(dir: String, file: String, position: u64) -> OpenError {
+fn corrupt_header(dir: String, file: String, frame_number: u64) -> OpenError {
     let reason = "the segment was in use, but its header is invalid".to_owned();
     OpenError::Corrupt {
         dir,
-        corruption: Corruption { file, offset: 0, position, record: None, reason },
+        corruption: Corruption { file, offset: 0, frame_number, lsn: None, reason },
     }
 }
 
-/// The records of one stream that were found when the log was opened.
+/// The records that were found when the log was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecoveredStream {
-    /// Id of the stream.
-    pub stream: StreamId,
+pub struct Recovered {
     /// LSN of the first retained record. Earlier records were truncated.
     pub first_lsn: Lsn,
     /// Consecutive records, starting at `first_lsn`.
     pub records: Vec<Vec<u8>>,
 }
 
-impl RecoveredStream {
-    /// Returns the LSN of the stream's last record, even if that record was truncated.
+impl Recovered {
+    /// Returns the LSN of the last record, even if that record was truncated. It is 0 in a new log.
     #[must_use]
     pub fn last_lsn(&self) -> Lsn {
         Lsn(self.first_lsn.0 + self.records.len() as u64 - 1)
     }
 }
 
-/// A valid record on disk, which its stream may already have truncated.
+/// A valid record on disk, which may already be truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InspectedRecord<'a> {
     /// The segment's file name.
     pub file: &'a str,
     /// Byte offset in the file.
     pub offset: u64,
-    /// Sequence number across all streams.
-    pub position: u64,
-    /// Highest position that was synced when this record was written.
+    /// Counts the frames of all kinds, from 1.
+    pub frame_number: u64,
+    /// Highest frame number that was synced when this record was written.
     pub durable_mark: u64,
     /// Contents of the record.
     pub body: RecordBody<'a>,
@@ -624,19 +589,15 @@ pub struct InspectedRecord<'a> {
 /// The contents of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordBody<'a> {
-    /// A record appended to a stream, or a copy made by compaction.
+    /// A record that the log's user has appended.
     Data {
-        /// Id of the stream.
-        stream: StreamId,
-        /// Sequence number within the stream.
+        /// Counts the appended records, from 1.
         lsn: Lsn,
         /// The appended bytes.
         payload: &'a [u8],
     },
-    /// A truncation of a stream's prefix.
+    /// A truncation of the log's prefix.
     Truncate {
-        /// Id of the stream.
-        stream: StreamId,
         /// LSN of the first retained record.
         first_needed: Lsn,
     },

@@ -1,4 +1,4 @@
-//! What the stream handles and the writer exchange: commands one way, progress the other.
+//! What the log and its writer exchange: commands one way, progress the other.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,89 +9,78 @@ use std::time::Duration;
 use protocol::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::format::MAX_STREAMS;
 use crate::production::space::Space;
 
-/// Maximum capacity, in bytes, of a buffer that is returned to its stream for reuse.
+/// Maximum capacity, in bytes, of a buffer that is returned to the log for reuse.
 const MAX_RETAINED_BUFFER: usize = 1 << 20;
 
 /// A request to the writer.
 pub(crate) enum WriterCommand {
     /// Appends record frames whose headers are zero except for the payload length.
-    Append { stream: u32, frames: Vec<u8> },
-    /// Discards the stream's records below `first_needed`.
-    Truncate { stream: u32, first_needed: u64 },
+    Append { frames: Vec<u8> },
+    /// Discards the records below `first_needed`.
+    Truncate { first_needed: u64 },
     /// Starts a new segment.
     Rotate,
-    /// Logs the durable mark and the pending truncations, if there is anything new to log.
+    /// Logs the durable mark and a pending truncation, if there is anything new to log.
     FlushMark,
 }
 
 impl WriterCommand {
     pub(crate) fn byte_len(&self) -> usize {
         match self {
-            Self::Append { frames, .. } => frames.len(),
+            Self::Append { frames } => frames.len(),
             _ => 0,
         }
     }
 }
 
-/// State shared by the writer and the stream handles.
+/// State shared by the log and its writer.
 pub(crate) struct Shared {
-    pub(crate) streams: Vec<SharedStream>,
+    pub(crate) durable_lsn: AtomicU64,
+    pub(crate) waker: Mutex<Option<Waker>>,
+    /// An empty buffer returned by the writer, so that `submit` need not allocate.
+    pub(crate) spare_buffer: Mutex<Vec<u8>>,
+    /// Whether the log is waiting for space in the writer's queue.
+    pub(crate) is_blocked: AtomicBool,
     pub(crate) counters: Counters,
     pub(crate) space: Mutex<Space>,
     pub(crate) failure: OnceLock<Failure>,
 }
 
-/// The error that has failed the log. An [`io::Error`] cannot be cloned for each stream.
+/// The error that has failed the log. An [`io::Error`] cannot be cloned for each report.
 pub(crate) struct Failure {
     kind: io::ErrorKind,
     message: String,
 }
 
-/// The part of [`Shared`] for one stream.
-#[derive(Default)]
-pub(crate) struct SharedStream {
-    pub(crate) durable_lsn: AtomicU64,
-    pub(crate) live_bytes: AtomicU64,
-    pub(crate) waker: Mutex<Option<Waker>>,
-    /// An empty buffer returned by the writer, so that `submit` need not allocate.
-    pub(crate) spare_buffer: Mutex<Vec<u8>>,
-    /// Whether the stream is waiting for space in the writer's queue.
-    pub(crate) is_blocked: AtomicBool,
-    pub(crate) has_handle: AtomicBool,
-}
-
-impl Default for Shared {
-    fn default() -> Self {
+impl Shared {
+    /// Creates the state of a log whose records are durable up to `durable_lsn`.
+    pub(crate) fn new(durable_lsn: u64) -> Self {
         Self {
-            streams: (0..MAX_STREAMS).map(|_| SharedStream::default()).collect(),
+            durable_lsn: AtomicU64::new(durable_lsn),
+            waker: Mutex::new(None),
+            spare_buffer: Mutex::new(Vec::new()),
+            is_blocked: AtomicBool::new(false),
             counters: Counters::default(),
             space: Mutex::new(Space::UNLIMITED),
             failure: OnceLock::new(),
         }
     }
-}
 
-impl SharedStream {
+    /// Wakes the task that polls the log.
     pub(crate) fn wake(&self) {
         if let Some(waker) = lock(&self.waker).take() {
             waker.wake();
         }
     }
-}
 
-impl Shared {
-    /// Fails the log permanently and wakes all streams.
+    /// Fails the log permanently and wakes its task.
     pub(crate) fn poison(&self, error: &io::Error) {
         // Keep the first error: it is the root cause.
         let message = format!("the log has failed: {error}");
         let _ = self.failure.set(Failure { kind: error.kind(), message });
-
-        for shared_stream in &self.streams {
-            shared_stream.wake();
-        }
+        self.wake();
     }
 
     /// Returns the error that has failed the log, if any.
@@ -103,26 +92,18 @@ impl Shared {
         *lock(&self.space) = space;
     }
 
-    pub(crate) fn set_live_bytes(&self, stream: u32, bytes: u64) {
-        self.streams[stream as usize].live_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Gives a buffer whose frames the writer has copied back to its stream.
-    pub(crate) fn recycle_buffer(&self, stream: u32, mut frames: Vec<u8>) {
+    /// Gives a buffer whose frames the writer has copied back to the log.
+    pub(crate) fn recycle_buffer(&self, mut frames: Vec<u8>) {
         if frames.capacity() <= MAX_RETAINED_BUFFER {
             frames.clear();
-            *lock(&self.streams[stream as usize].spare_buffer) = frames;
+            *lock(&self.spare_buffer) = frames;
         }
     }
 
-    /// Wakes the streams that wait for space in the writer's queue.
-    pub(crate) fn wake_blocked_streams(&self) {
-        for shared_stream in &self.streams {
-            if shared_stream.is_blocked.load(Ordering::Relaxed)
-                && shared_stream.is_blocked.swap(false, Ordering::AcqRel)
-            {
-                shared_stream.wake();
-            }
+    /// Wakes the log's task if it waits for space in the writer's queue.
+    pub(crate) fn wake_if_blocked(&self) {
+        if self.is_blocked.swap(false, Ordering::AcqRel) {
+            self.wake();
         }
     }
 }
@@ -137,12 +118,10 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct Stats {
     /// Number of batches synced.
     pub syncs: u64,
-    /// Number of records appended, excluding copies made by compaction.
+    /// Number of records appended.
     pub records: u64,
     /// Number of segments in use, including the current one.
     pub segments: u64,
-    /// Total payload bytes of the records that are not truncated.
-    pub live_bytes: u64,
     /// Free bytes of the disk beyond the log's reserve, or `u64::MAX` if it cannot be measured.
     pub available_bytes: u64,
     /// Time to write and sync the last batch, in microseconds.
@@ -173,7 +152,7 @@ impl Counters {
         lock(&self.sync_times).record(elapsed);
     }
 
-    pub(crate) fn read(&self, live_bytes: u64, available_bytes: u64) -> Stats {
+    pub(crate) fn read(&self, available_bytes: u64) -> Stats {
         Stats {
             syncs: self.syncs.load(Ordering::Relaxed),
             records: self.records.load(Ordering::Relaxed),
@@ -181,7 +160,6 @@ impl Counters {
             last_sync_us: self.last_sync_us.load(Ordering::Relaxed),
             max_sync_us: self.max_sync_us.load(Ordering::Relaxed),
             sync_times: *lock(&self.sync_times),
-            live_bytes,
             available_bytes,
         }
     }

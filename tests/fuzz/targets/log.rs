@@ -20,12 +20,11 @@ const ME: NodeId = NodeId(1);
 const CONFIG: Config = Config {
     segment_bytes: MIN_SEGMENT_BYTES,
     first_segment_bytes: MIN_SEGMENT_BYTES,
-    max_segments: 4,
     pool_segments: 0,
     inline: true,
 };
-/// The part of a segment's header that is in the input: its fields, and the bounds of two streams.
-const SHORT_HEADER_LEN: usize = 160;
+/// The part of a segment's header that is in the input: its fields, without the padding.
+const SHORT_HEADER_LEN: usize = 120;
 
 libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     let disk = directory(input);

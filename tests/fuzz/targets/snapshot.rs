@@ -13,11 +13,11 @@ use paxosrsm::{
     snapshot::Restored,
 };
 use wal::{
-    SimDisk, StreamId,
-    snapshots::{MAGIC, SnapshotId, SnapshotStore},
+    SimDisk,
+    snapshots::{MAGIC, SnapshotStore, file_name},
 };
 
-const ID: SnapshotId = SnapshotId { stream: StreamId(0), index: 0 };
+const INDEX: u64 = 0;
 /// The size of the length and the checksum at the end of a file.
 const TRAILER_BYTES: usize = 12;
 
@@ -46,11 +46,11 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
 
 fn read_file(file: &[u8]) {
     let disk = Arc::new(SimDisk::new());
-    wal::directory::write_atomically(&*disk, &ID.file_name(), file).unwrap();
+    wal::directory::write_atomically(&*disk, &file_name(INDEX), file).unwrap();
     _ = wal::directory::check_versions(&*disk);
     let store = SnapshotStore::new(disk);
-    let newest = store.newest(ID.stream, Restored::<Kv>::read);
-    let streamed = store.open(&ID).and_then(|mut payload| io::copy(&mut payload, &mut io::sink()));
+    let newest = store.newest(Restored::<Kv>::read);
+    let streamed = store.open(INDEX).and_then(|mut payload| io::copy(&mut payload, &mut io::sink()));
     if newest.is_ok_and(|newest| newest.snapshot.is_some()) {
         streamed.expect("an intact file can also be read as a stream");
     }

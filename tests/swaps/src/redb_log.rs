@@ -1,11 +1,11 @@
 //! A [`Log`] on [redb](https://www.redb.org), an embedded B-tree database.
 //!
-//! Each group has one database, whose table maps LSNs to records. `submit` hands the records to a
-//! writer thread. The thread commits all that has arrived in one transaction, and reports the last
-//! LSN only after that.
+//! The database has a table that maps LSNs to records. `submit` hands the records to a writer thread.
+//! The thread commits all that has arrived in one transaction, and reports the last LSN only after
+//! that.
 //!
-//! Unlike [`wal::FileLog`], the groups of a node do not share their syncs, a file never shrinks,
-//! and removed files are noticed only at the next commit.
+//! Unlike with [`wal::FileLog`], the file never shrinks, and a removed file is noticed only at the
+//! next commit.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -16,9 +16,12 @@ use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::{fmt, iter, mem};
 
-use protocol::{Gid, Log, Lsn};
+use protocol::{Log, Lsn};
 use redb::{BackendError, Database, ReadableTable, StorageBackend, TableDefinition};
 use wal::{Disk, DiskFile, storage::OpenedLog};
+
+/// The name of the database's file.
+const FILE_NAME: &str = "log.redb";
 
 /// The retained records, by LSN.
 const RECORDS: TableDefinition<u64, &[u8]> = TableDefinition::new("records");
@@ -59,22 +62,22 @@ struct Progress {
 }
 
 impl RedbLog {
-    /// Opens the log of `group`, and creates it if `disk` has none.
+    /// Opens the log, and creates it if `disk` has none.
     ///
     /// # Errors
     ///
     /// If the disk fails, or the database is corrupt.
-    pub fn open(disk: Arc<dyn Disk>, group: Gid) -> io::Result<OpenedLog<Self>> {
-        let name = format!("log-{}.redb", group.0);
-        let database = open_database(&*disk, &name).map_err(io::Error::other)?;
+    pub fn open(disk: Arc<dyn Disk>) -> io::Result<OpenedLog<Self>> {
+        let database = open_database(&*disk, FILE_NAME).map_err(io::Error::other)?;
         let (first, records) = recover(&database).map_err(io::Error::other)?;
         let writer = Writer { database, disk, first, next: first + records.len() as u64 };
 
         let (commands, queue) = mpsc::channel();
         let progress = Arc::default();
         let shared = Arc::clone(&progress);
-        let thread =
-            thread::Builder::new().name(name).spawn(move || writer.run(&queue, &shared))?;
+        let thread = thread::Builder::new()
+            .name(FILE_NAME.to_owned())
+            .spawn(move || writer.run(&queue, &shared))?;
         let _writer = JoinOnDrop(Some(thread));
         let log = Self { unsubmitted: Vec::new(), commands, progress, _writer };
         Ok(OpenedLog { log, first_lsn: Lsn(first), records })

@@ -24,7 +24,7 @@ use wal::{
     storage::SnapshotExecutor,
 };
 
-use crate::log::{Stream, VirtualLog};
+use crate::log::{BatchedLog, VirtualLog};
 
 /// The time for a sync on a normal disk.
 const NORMAL_LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(5);
@@ -79,7 +79,7 @@ pub struct Volume {
     disks: Mutex<BTreeMap<String, SimDisk>>,
     /// The subdirectories that were deleted since the last power cut.
     removed: Mutex<BTreeMap<String, SimDisk>>,
-    streams: Mutex<Vec<Weak<Mutex<Stream>>>>,
+    logs: Mutex<Vec<Weak<Mutex<BatchedLog>>>>,
 }
 
 impl Volume {
@@ -99,7 +99,7 @@ impl Volume {
             condition: condition.into(),
             disks: disks.into(),
             removed: Mutex::default(),
-            streams: Mutex::default(),
+            logs: Mutex::default(),
         };
         volume.set(condition);
         Arc::new(volume)
@@ -122,11 +122,11 @@ impl Volume {
             fail(disk, DiskOp::Sync);
         }
 
-        for stream in self.streams.lock().unwrap().iter().filter_map(Weak::upgrade) {
-            let mut stream = stream.lock().unwrap();
-            if stream.has_batch {
+        for batched in self.logs.lock().unwrap().iter().filter_map(Weak::upgrade) {
+            let mut batched = batched.lock().unwrap();
+            if batched.has_batch {
                 INTERRUPTED_SYNCS.fetch_add(1, Relaxed);
-                stream.log.submit();
+                batched.log.submit();
             }
         }
 
@@ -209,24 +209,19 @@ impl Storage for Volume {
 
     /// The segments are small, so that they are reused.
     fn log_config(&self, _: GroupId) -> wal::Config {
-        wal::Config {
-            inline: true,
-            segment_bytes: 32 << 10,
-            max_segments: 4,
-            ..wal::Config::default()
-        }
+        wal::Config { inline: true, segment_bytes: 32 << 10, ..wal::Config::default() }
     }
 
     fn adapt(&self, replica: NodeStorage) -> NodeStorage {
-        let stream = Arc::new(Mutex::new(Stream { log: replica.log, has_batch: false }));
-        self.streams.lock().unwrap().push(Arc::downgrade(&stream));
+        let batched = Arc::new(Mutex::new(BatchedLog { log: replica.log, has_batch: false }));
+        self.logs.lock().unwrap().push(Arc::downgrade(&batched));
 
         let wal = replica.wal.clone().expect("a log on disk");
         let device = Arc::clone(&self.device);
         let next = replica.recovered.0.0 + replica.recovered.1.len() as u64;
         let log = Box::new(VirtualLog {
             wal,
-            stream,
+            batched,
             device: Arc::clone(&device),
             timer: None,
             unreported: next..next,

@@ -27,7 +27,7 @@ const MAX_TRUNCATED_RECORDS: u64 = 16;
 pub struct VirtualLog {
     pub wal: Arc<Wal>,
     /// Shared with the volume, which writes a batch without syncing it when the power fails.
-    pub stream: Arc<Mutex<Stream>>,
+    pub batched: Arc<Mutex<BatchedLog>>,
     pub device: Arc<Device>,
     /// Ends when the present batch is on disk or, without one, when the durable mark is due.
     pub timer: Option<BoxFuture<'static, ()>>,
@@ -35,30 +35,30 @@ pub struct VirtualLog {
     pub unreported: Range<u64>,
 }
 
-pub struct Stream {
+pub struct BatchedLog {
     pub log: Box<dyn Log + Send>,
     pub has_batch: bool,
 }
 
 impl Log for VirtualLog {
     fn append(&mut self, record: &[u8]) {
-        self.stream.lock().unwrap().log.append(record);
+        self.batched.lock().unwrap().log.append(record);
     }
 
     fn submit(&mut self) {
-        let mut stream = self.stream.lock().unwrap();
-        if !stream.has_batch {
-            stream.has_batch = true;
+        let mut batched = self.batched.lock().unwrap();
+        if !batched.has_batch {
+            batched.has_batch = true;
             self.timer = Some(self.device.sync());
         }
     }
 
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
-        let mut stream = self.stream.lock().unwrap();
+        let mut batched = self.batched.lock().unwrap();
         while self.timer.take_if(|timer| timer.poll_unpin(cx).is_ready()).is_some() {
-            if stream.has_batch {
-                stream.has_batch = false;
-                stream.log.submit();
+            if batched.has_batch {
+                batched.has_batch = false;
+                batched.log.submit();
                 self.timer = Some(Box::pin(sleep(Duration::from_millis(IDLE_MARK_DELAY_MS))));
             } else {
                 self.wal.flush_mark();
@@ -66,7 +66,7 @@ impl Log for VirtualLog {
         }
 
         if self.unreported.is_empty() {
-            self.unreported.end = ready!(stream.log.poll_durable(cx))?.0 + 1;
+            self.unreported.end = ready!(batched.log.poll_durable(cx))?.0 + 1;
         }
         // Report a random part of the durable records, and at least one.
         self.unreported.start += 1 + self.device.below(self.unreported.end - self.unreported.start);
@@ -75,6 +75,6 @@ impl Log for VirtualLog {
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
         let kept = self.device.below(first_needed.0.min(MAX_TRUNCATED_RECORDS));
-        self.stream.lock().unwrap().log.truncate_prefix(Lsn(first_needed.0 - kept));
+        self.batched.lock().unwrap().log.truncate_prefix(Lsn(first_needed.0 - kept));
     }
 }

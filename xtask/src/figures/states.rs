@@ -48,18 +48,18 @@ fn logs(script: &str) -> Vec<Row> {
     let mut records = Vec::<Cell>::new();
     let mut damaged = None;
     for line in script.lines() {
-        if let Some((_, record)) = line.split_once(": position=")
-            && let Some((position, rest)) = record.split_once(" durable_mark=")
+        if let Some((_, record)) = line.split_once(": frame=")
+            && let Some((frame, rest)) = record.split_once(" durable_mark=")
             && let Some((mark, data)) = rest.split_once(' ')
         {
-            if position == "1" {
+            if frame == "1" {
                 records.clear();
             }
             let data = if data.starts_with('(') { "no data" } else { data };
-            let lines = vec![format!("position {position}"), data.into(), format!("mark {mark}")];
+            let lines = vec![format!("frame {frame}"), data.into(), format!("mark {mark}")];
             records.push(Cell { class: "plain", lines });
-        } else if let Some(position) = line.strip_prefix("flip_bit ") {
-            damaged = Some(format!("position {position}"));
+        } else if let Some(frame) = line.strip_prefix("flip_bit ") {
+            damaged = Some(format!("frame {frame}"));
         } else if line.starts_with("recovered ") || line.starts_with("corruption ") {
             for record in &mut records {
                 if record.lines.first() == damaged.as_ref() {

@@ -21,7 +21,7 @@ impl FromStr for NodeId {
     }
 }
 
-/// The id of a replica group. A node may host several groups, which share its log and connections.
+/// The id of a replica group. A node may host several groups, which share its connections.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -115,7 +115,7 @@ async fn lagging_replica_installs_snapshot_over_network() {
     );
 
     let log = cluster.kv_status(NodeId(1)).await.log.expect("the log is on disk");
-    assert!(log.syncs > 0 && log.records > 0 && log.live_bytes > 0, "{log:?}");
+    assert!(log.syncs > 0 && log.records > 0, "{log:?}");
 
     // Restart from the installed snapshot.
     cluster.stop(lagging).await;

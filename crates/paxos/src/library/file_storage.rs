@@ -19,8 +19,7 @@ use crate::{Storage, StoredRecord};
 /// damaged a finished write, `open` fails. If another program removes or replaces a file, the node
 /// stops. The log has a writer thread, and preallocates and reuses segments of up to 32 MiB.
 ///
-/// For other options, or for several groups that share one log and its syncs, open a
-/// [`wal::NodeStorage`] and convert it with `into`.
+/// For other options, open a [`wal::NodeStorage`] and convert it with `into`.
 pub struct FileStorage {
     log: Box<dyn Log + Send>,
     /// The records that the log had when it was opened. `None` after `load`.

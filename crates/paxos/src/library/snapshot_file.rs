@@ -8,13 +8,11 @@ use std::{
 };
 
 use wal::{
-    Disk, RealDisk, StreamId,
-    snapshots::{PayloadWriter, SnapshotId, SnapshotStore},
+    Disk, RealDisk,
+    snapshots::{PayloadWriter, SnapshotStore, file_name},
 };
 
 use crate::{SnapshotChunk, library::error::invalid_data};
-
-const STREAM: StreamId = StreamId(0);
 
 /// Keeps the latest snapshot of a program's state, with its index and a checksum, in a directory of
 /// its own.
@@ -41,14 +39,14 @@ const STREAM: StreamId = StreamId(0);
 pub struct SnapshotFile {
     disk: Arc<RealDisk>,
     store: SnapshotStore,
-    /// The newest snapshot that was verified.
-    latest: Option<SnapshotId>,
+    /// The index of the newest snapshot that was verified.
+    latest: Option<u64>,
     incoming: Option<Incoming>,
 }
 
 /// The snapshot that a peer is sending.
 struct Incoming {
-    id: SnapshotId,
+    index: u64,
     /// The number of bytes received so far.
     received: u64,
     writer: PayloadWriter,
@@ -86,14 +84,13 @@ impl SnapshotFile {
         index: u64,
         serialize: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        let id = SnapshotId { stream: STREAM, index };
-        let written = self.store.create(&id).and_then(|mut writer| {
+        let written = self.store.create(index).and_then(|mut writer| {
             serialize(&mut writer)?;
-            self.finish(id, writer)
+            self.finish(index, writer)
         });
         if let Err(error) = written {
             // The first error is the one to report. The next `open` removes a file that is left.
-            _ = self.store.discard(&id);
+            _ = self.store.discard(index);
             return Err(self.failed("save", &error));
         }
         Ok(())
@@ -106,9 +103,9 @@ impl SnapshotFile {
     ///
     /// If the disk fails. If the data is corrupt, the reader fails before it returns the last byte.
     pub fn read(&self) -> io::Result<Option<(u64, impl Read + Send + use<>)>> {
-        let Some(id) = self.latest else { return Ok(None) };
-        let reader = self.store.open(&id).map_err(|error| self.failed("read", &error))?;
-        Ok(Some((id.index, reader)))
+        let Some(index) = self.latest else { return Ok(None) };
+        let reader = self.store.open(index).map_err(|error| self.failed("read", &error))?;
+        Ok(Some((index, reader)))
     }
 
     /// Saves a chunk of a peer's snapshot, and returns whether the snapshot is now complete and
@@ -124,13 +121,13 @@ impl SnapshotFile {
     }
 
     fn append(&mut self, chunk: &SnapshotChunk) -> io::Result<()> {
-        let id = SnapshotId { stream: STREAM, index: chunk.index };
+        let index = chunk.index;
         let mut writer = match self.incoming.take() {
             _ if chunk.offset == 0 => {
                 self.store.discard_unfinished()?;
-                self.store.create(&id)?
+                self.store.create(index)?
             }
-            Some(incoming) if incoming.id == id && incoming.received == chunk.offset => {
+            Some(incoming) if incoming.index == index && incoming.received == chunk.offset => {
                 incoming.writer
             }
             _ => {
@@ -141,49 +138,51 @@ impl SnapshotFile {
 
         writer.write_all(&chunk.data)?;
         if chunk.is_last {
-            return self.finish(id, writer);
+            return self.finish(index, writer);
         }
         let received = chunk.offset + chunk.data.len() as u64;
-        self.incoming = Some(Incoming { id, received, writer });
+        self.incoming = Some(Incoming { index, received, writer });
         Ok(())
     }
 
     /// Makes a written snapshot durable, and removes all others except the initial state.
-    fn finish(&mut self, id: SnapshotId, writer: PayloadWriter) -> io::Result<()> {
+    fn finish(&mut self, index: u64, writer: PayloadWriter) -> io::Result<()> {
         // The log may already be compacted up to the current snapshot.
-        if let Some(SnapshotId { index, .. }) = self.latest.filter(|latest| *latest > id) {
+        if let Some(latest) = self.latest
+            && latest > index
+        {
             let reason = format!(
-                "index {} is older than the saved index {index}: a new group needs a new directory",
-                id.index
+                "index {index} is older than the saved index {latest}: a new group needs a new \
+                 directory"
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, reason));
         }
 
         writer.end()?;
-        self.store.finish(&id)?;
-        self.latest = Some(id);
+        self.store.finish(index)?;
+        self.latest = Some(index);
 
         // `retain` would shrink the other files, which a peer may still be downloading.
-        for other in self.store.list(STREAM)? {
-            if other != id && other.index > 0 {
-                self.disk.remove(&other.file_name())?;
+        for other in self.store.list()? {
+            if other != index && other > 0 {
+                self.disk.remove(&file_name(other))?;
             }
         }
         Ok(())
     }
 
     /// Removes unfinished files, and returns the newest intact snapshot.
-    fn recover(&self) -> io::Result<Option<SnapshotId>> {
+    fn recover(&self) -> io::Result<Option<u64>> {
         self.store.discard_unfinished()?;
         // The previous run may have crashed between a rename and its sync.
         self.disk.sync_dir()?;
 
-        for id in self.store.list(STREAM)? {
-            match self.store.read(&id, |_, _| ()) {
-                Ok(()) => return Ok(Some(id)),
+        for index in self.store.list()? {
+            match self.store.read(index, |_, _| ()) {
+                Ok(()) => return Ok(Some(index)),
                 Err(error) if error.kind() != ErrorKind::InvalidData => return Err(error),
-                Err(error) if id.index == 0 => {
-                    let name = id.file_name();
+                Err(error) if index == 0 => {
+                    let name = file_name(index);
                     return Err(invalid_data(format!("{error}: copy {name} from another member")));
                 }
                 Err(error) => tracing::warn!("{}; it is ignored", self.failed("verify", &error)),

@@ -232,7 +232,7 @@ fn snapshot_of_a_newer_format_is_refused() {
     bytes[end - 4..].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&file, bytes).unwrap();
     let error = SnapshotFile::open(&path).unwrap_err().to_string();
-    assert!(error.contains("format version 99 and this program reads version 4"), "{error}");
+    assert!(error.contains("format version 99 and this program reads version 5"), "{error}");
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn saved_initial_state_is_never_replaced_by_an_empty_one() {
     write(&mut snapshots, 0, "initial");
     write(&mut snapshots, 5, "five");
     let damage = |index| {
-        let name = wal::snapshots::SnapshotId { stream: wal::StreamId(0), index }.file_name();
+        let name = wal::snapshots::file_name(index);
         fs::write(path.join(name), "damaged").unwrap();
     };
     damage(5);

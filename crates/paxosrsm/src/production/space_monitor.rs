@@ -84,9 +84,10 @@ async fn report<Q, R>(
     let mut limit = is_memory_full.then_some("memory");
 
     // Each replica gets an equal share of the disk, as far as its own quota allows.
+    let spaces: Vec<Space> = replicas.iter().map(|replica| replica.wal.space()).collect();
+    let all_on_disk = disk_headroom(Space::of_shared_disk(&spaces), total_bytes);
     for (replica, state_bytes) in replicas.iter().zip(sizes) {
-        let on_disk =
-            disk_headroom(replica.wal.space(), total_bytes).div_ceil(replicas.len() as u64);
+        let on_disk = all_on_disk.div_ceil(replicas.len() as u64);
         let quota_bytes = if may_overfill { u64::MAX } else { replica.quota_bytes };
         let headroom = on_disk.min(quota_bytes.saturating_sub(state_bytes));
         if headroom == 0 {

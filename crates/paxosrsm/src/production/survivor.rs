@@ -21,7 +21,7 @@ use paxos::{
     core::NodeRecord,
 };
 use protocol::{ClusterId, Lsn, NodeId, record};
-use wal::{NodeStorage, OpenError, StreamId, snapshots::SnapshotId};
+use wal::{NodeStorage, OpenError};
 
 use crate::{
     Codec, Slot, StateMachine, consensus::UndecodableCommand, snapshot::Restored,
@@ -149,9 +149,7 @@ impl<M: StateMachine> Survivor<M> {
 
     /// Returns the state in the newest intact snapshot, or `initial` if there is none.
     fn read_newest_snapshot(storage: &NodeStorage, initial: M) -> Result<Restored<M>, OpenError> {
-        let stream = StreamId(storage.group.0);
-        let newest =
-            storage.snapshots.newest(stream, Restored::read).map_err(OpenError::Snapshots)?;
+        let newest = storage.snapshots.newest(Restored::read).map_err(OpenError::Snapshots)?;
         for error in &newest.skipped {
             tracing::warn!("skipped a snapshot: {error}");
         }
@@ -197,15 +195,13 @@ impl<M: StateMachine> Survivor<M> {
             fingerprint(self.state.applied_hash, &forced.number.to_le_bytes());
         self.append(&NodeRecord::Membership(Arc::new(forced)))?;
 
-        let stream = StreamId(self.storage.group.0);
         let floor = self.log_end.next();
-        let id = SnapshotId { stream, index: floor.0 };
-        self.storage.snapshots.save(&id, self.state.to_payload().into_payload())?;
+        self.storage.snapshots.save(floor.0, self.state.to_payload().into_payload())?;
 
         // The checkpoint truncates the log, so it must follow the snapshot.
         let checkpoint = Record::Checkpoint { promised: self.promised, floor, committed: floor };
         self.append(&checkpoint.into())?;
-        self.storage.snapshots.retain(stream, &|index| index == floor.0)
+        self.storage.snapshots.retain(&|index| index == floor.0)
     }
 
     /// Appends a record to the log, and waits until it is durable.

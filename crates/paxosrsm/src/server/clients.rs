@@ -62,23 +62,24 @@ fn role_for<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Role {
     }
 }
 
-/// Adds the client service for the replicas in `handles` to `server`. `log` is used for statistics.
+/// Adds the client service for the replicas in `handles` to `server`. `logs` are used for statistics.
 pub(super) fn mount<E: ConsensusEngine>(
     server: Server,
     interface: ClientInterface,
     handles: &ReplicaHandles<E>,
-    log: Option<Arc<Wal>>,
+    mut logs: BTreeMap<Gid, Arc<Wal>>,
     budget: Arc<ClientBudget>,
 ) -> Server {
     let ClientInterface { service: name, limits, validate } = interface;
     let mut replicas = BTreeMap::new();
     for (group, handle) in handles {
-        replicas.insert(*group, MeteredReplica { handle: handle.clone(), meter: Meter::new() });
+        let replica =
+            MeteredReplica { handle: handle.clone(), meter: Meter::new(), log: logs.remove(group) };
+        replicas.insert(*group, replica);
     }
     let service = Arc::new(ClientService::<E> {
         replicas,
         validate,
-        log,
         counters: server.counters(),
         invalid_requests: AtomicU64::new(0),
     });
@@ -108,10 +109,11 @@ pub(super) fn mount<E: ConsensusEngine>(
     server.mount(name, rpc)
 }
 
-/// A replica's inbox, and the statistics of the requests that clients send to it.
+/// A replica's inbox, and the statistics of its log and of the requests that clients send to it.
 struct MeteredReplica<E: ConsensusEngine> {
     handle: ReplicaHandle<E>,
     meter: Meter,
+    log: Option<Arc<Wal>>,
 }
 
 /// The replicas of a node, the check of large requests, and the node-wide statistics that the service
@@ -119,7 +121,6 @@ struct MeteredReplica<E: ConsensusEngine> {
 struct ClientService<E: ConsensusEngine> {
     replicas: BTreeMap<Gid, MeteredReplica<E>>,
     validate: Validate,
-    log: Option<Arc<Wal>>,
     counters: Arc<Counters>,
     invalid_requests: AtomicU64,
 }
@@ -143,7 +144,7 @@ impl<E: ConsensusEngine> ClientService<E> {
             return invalid.into();
         }
         // `NotLeader(None)` makes the client try another server.
-        let Some(MeteredReplica { handle, meter }) = self.replicas.get(&group) else {
+        let Some(MeteredReplica { handle, meter, log }) = self.replicas.get(&group) else {
             return Reply::Error(RequestError::NotLeader(None));
         };
 
@@ -158,7 +159,7 @@ impl<E: ConsensusEngine> ClientService<E> {
 
         match admitted.send(handle, None, request).await {
             Ok(Reply::Status(status)) => {
-                Reply::Status(Box::new(self.status(status.replica, meter)))
+                Reply::Status(Box::new(self.status(status.replica, meter, log.as_deref())))
             }
             Ok(reply @ Reply::Done(_)) => {
                 if let Some(measurement) = measurement {
@@ -173,8 +174,8 @@ impl<E: ConsensusEngine> ClientService<E> {
         }
     }
 
-    fn status(&self, replica: ReplicaStatus, meter: &Meter) -> NodeStatus {
-        let log = self.log.as_deref().map(Wal::stats);
+    fn status(&self, replica: ReplicaStatus, meter: &Meter, log: Option<&Wal>) -> NodeStatus {
+        let log = log.map(Wal::stats);
         let accepted = self.counters.accepted.load(Relaxed);
         let invalid_requests = self.invalid_requests.load(Relaxed);
         NodeStatus {

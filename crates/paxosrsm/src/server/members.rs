@@ -125,7 +125,8 @@ impl AddressBook {
 pub(super) struct Startup<Q, R> {
     pub(super) network: Arc<dyn Network>,
     pub(super) book: Arc<AddressBook>,
-    pub(super) file: Arc<ClusterFile>,
+    /// The cluster file of each replica.
+    pub(super) files: Vec<Arc<ClusterFile>>,
     /// The nodes that have the cluster id. `None` if it is the identity of the first group.
     pub(super) parent: Option<Parent>,
     pub(super) replicas: Vec<StartingReplica<Q, R>>,
@@ -186,7 +187,9 @@ impl<Q, R> Startup<Q, R> {
     }
 
     fn set_cluster(&self, id: ClusterId) -> io::Result<()> {
-        self.file.save_id(id)?;
+        for file in &self.files {
+            file.save_id(id)?;
+        }
         self.book.identity.set_cluster(id);
         Ok(())
     }

@@ -8,11 +8,7 @@ use net::Inbox;
 use paxos::Membership;
 use protocol::{Gid, NodeId};
 use tokio::sync::{mpsc, watch};
-use wal::{
-    StreamId,
-    snapshots::{SnapshotId, SnapshotStore},
-    storage::SnapshotExecutor,
-};
+use wal::{snapshots::SnapshotStore, storage::SnapshotExecutor};
 
 use crate::{
     consensus::{Level, Slot},
@@ -45,7 +41,7 @@ impl SnapshotQueue {
 /// What the jobs of one replica need.
 #[derive(Clone)]
 pub(super) struct SnapshotWorker {
-    pub(super) stream: StreamId,
+    pub(super) group: Gid,
     pub(super) snapshots: Arc<SnapshotStore>,
     pub(super) executor: SnapshotExecutor,
     pub(super) decoder: Decoder,
@@ -114,7 +110,7 @@ impl SnapshotWorker {
                 JobResult::Hashed(Digest { applied, state_hash: state.into_hash() })
             }
             Job::Discard(upto) => {
-                if let Err(error) = self.snapshots.discard(&self.id(upto)) {
+                if let Err(error) = self.snapshots.discard(upto.0) {
                     self.log_failure("discard", upto, &error);
                 }
                 return Ok(None);
@@ -129,7 +125,7 @@ impl SnapshotWorker {
     }
 
     fn save(&self, upto: Slot, keep: Slot, payload: LazySnapshot) -> JobResult {
-        match self.snapshots.save(&self.id(upto), payload.into_payload()) {
+        match self.snapshots.save(upto.0, payload.into_payload()) {
             Ok(size) => {
                 self.on_durable("wrote", upto, keep, size);
                 JobResult::Saved(upto, size)
@@ -143,7 +139,7 @@ impl SnapshotWorker {
 
     fn load_chunk(&self, request: ChunkRequest) -> Option<LoadedChunk> {
         let ChunkRequest { tag: upto, offset } = request;
-        match self.snapshots.read_chunk(&self.id(upto), offset, MAX_CHUNK_BYTES) {
+        match self.snapshots.read_chunk(upto.0, offset, MAX_CHUNK_BYTES) {
             Ok((total, bytes)) => Some(LoadedChunk { total, bytes: Bytes::from(bytes) }),
             Err(error) => {
                 self.log_failure("read", upto, &error);
@@ -155,10 +151,10 @@ impl SnapshotWorker {
     fn write_chunk(&self, request: ChunkRequest, bytes: &Bytes) -> JobResult {
         let ChunkRequest { tag: upto, offset } = request;
         if offset == 0 {
-            tracing::info!(group = self.stream.0, upto = upto.0, "downloading a snapshot");
+            tracing::info!(group = self.group.0, upto = upto.0, "downloading a snapshot");
         }
 
-        let written = self.snapshots.write_chunk(&self.id(upto), offset, bytes);
+        let written = self.snapshots.write_chunk(upto.0, offset, bytes);
         if let Err(error) = &written {
             self.log_failure("download", upto, error);
         }
@@ -166,7 +162,7 @@ impl SnapshotWorker {
     }
 
     fn verify(&self, upto: Slot, keep: Slot) -> JobResult {
-        match self.snapshots.finish(&self.id(upto)) {
+        match self.snapshots.finish(upto.0) {
             Ok(size) => {
                 self.on_durable("downloaded", upto, keep, size);
                 JobResult::Verified(upto, size)
@@ -183,33 +179,29 @@ impl SnapshotWorker {
     }
 
     fn decode(&self, upto: Slot) -> io::Result<JobResult> {
-        let read = self.snapshots.read(&self.id(upto), self.decoder);
+        let read = self.snapshots.read(upto.0, self.decoder);
         let Some(state) = read.inspect_err(|error| self.log_failure("install", upto, error))?
         else {
             let reason = "cannot decode a peer's snapshot: run the same version on all nodes";
             return Err(io::Error::other(reason));
         };
 
-        let group = self.stream.0;
+        let group = self.group.0;
         tracing::info!(group, upto = upto.0, bytes = state.size, "installed a snapshot");
         Ok(JobResult::Restored(upto, RestoredState::once(state)))
     }
 
     /// Logs that the snapshot `upto` is durable, and removes all older snapshots except `keep`.
     fn on_durable(&self, event: &str, upto: Slot, keep: Slot, bytes: u64) {
-        tracing::info!(group = self.stream.0, upto = upto.0, bytes, "{event} a snapshot");
+        tracing::info!(group = self.group.0, upto = upto.0, bytes, "{event} a snapshot");
         let is_needed = |index| index >= upto.0 || index == keep.0;
-        if let Err(error) = self.snapshots.retain(self.stream, &is_needed) {
+        if let Err(error) = self.snapshots.retain(&is_needed) {
             self.log_failure("clean up after", upto, &error);
         }
     }
 
-    fn id(&self, upto: Slot) -> SnapshotId {
-        SnapshotId { stream: self.stream, index: upto.0 }
-    }
-
     fn log_failure(&self, action: &str, upto: Slot, error: &io::Error) {
         let text = format!("failed to {action} a snapshot at index {}: {error}", upto.0);
-        log_notice(Gid(self.stream.0), Level::ERROR, &text);
+        log_notice(self.group, Level::ERROR, &text);
     }
 }

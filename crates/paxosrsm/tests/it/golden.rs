@@ -151,7 +151,6 @@ fn status() -> NodeStatus {
         syncs: 1,
         records: 2,
         segments: 3,
-        live_bytes: 4,
         available_bytes: 9,
         last_sync_us: 5,
         max_sync_us: 6,

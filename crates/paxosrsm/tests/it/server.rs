@@ -23,7 +23,6 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId};
 use tokio::{sync::mpsc, time::timeout};
-use wal::{StreamId, snapshots::SnapshotId};
 
 const CLUSTER: u64 = 7;
 const ME: NodeId = NodeId(1);
@@ -137,11 +136,10 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
 async fn start_frees_space_of_third_snapshot() {
     let storage = NodeStorage::in_memory(1);
     let store = Arc::clone(&storage.snapshots);
-    let id = |index| SnapshotId { stream: StreamId(0), index };
     for index in 1..=3 {
         let payload = Restored::initial(Sessions::new(CommandRecorder::default())).to_payload();
-        store.save(&id(index), payload.into_payload()).unwrap();
+        store.save(index, payload.into_payload()).unwrap();
     }
     let _node = open(Arc::new(MemoryNetwork::new()), Addr::any(), storage).await;
-    assert_eq!(store.list(StreamId(0)).unwrap(), [id(3), id(2)]);
+    assert_eq!(store.list().unwrap(), [3, 2]);
 }

@@ -352,7 +352,7 @@ impl Files {
         }
 
         let storage = self.dir.open_replica(&self.file, group)?;
-        if storage.cluster.is_removed(storage.group) {
+        if storage.cluster.is_removed() {
             return Err(RecoveryError::Removed(self.file.id));
         }
         let survivor = match Survivor::read(self.file.id, storage, initial) {

@@ -22,6 +22,8 @@ use crate::{
 
 /// The name of a node's own file.
 pub const NODE_FILE: &str = "node";
+/// The name of the file in which `synod serve` notes the layer that it runs in a directory.
+pub const SERVICE_FILE: &str = "service";
 /// The name of the file that holds the id of the directory, until the node's own file does.
 const DISK_ID_FILE: &str = "disk-id";
 /// The first bytes of a node's file.
@@ -165,7 +167,7 @@ impl DataDir {
 
         let files = dir.root.list().map_err(failed)?;
         let present = dir.groups()?;
-        if files.iter().any(|name| name == wal::directory::IDENTITY_FILE) {
+        if files.iter().any(|name| name == wal::directory::IDENTITY_FILE || name == SERVICE_FILE) {
             return Err(NodeError::OtherService(dir.root.location()));
         }
         if !files.iter().any(|name| name == NODE_FILE) {
@@ -241,10 +243,12 @@ impl DataDir {
     ) -> Result<NodeStorage, NodeError> {
         let config = self.storage.log_config(group);
         let disk = self.storage.disk(&directory_name(group))?;
-        let storage = NodeStorage::open_on(disk, file.id, config).map_err(|error| match error {
-            OpenError::Empty { dir } => NodeError::Damaged(format!("{dir} has lost its files")),
-            error => error.into(),
-        })?;
+        let storage = NodeStorage::open_group(disk, file.id, group.gid(), config).map_err(
+            |error| match error {
+                OpenError::Empty { dir } => NodeError::Damaged(format!("{dir} has lost its files")),
+                error => error.into(),
+            },
+        )?;
 
         storage.cluster.save_id(file.registry.cluster).map_err(failed)?;
         if storage.cluster.id() != Some(file.registry.cluster) {
@@ -253,9 +257,7 @@ impl DataDir {
             )));
         }
 
-        // The replica has the log to itself, so its group id need not be a stream id.
-
-        Ok(self.storage.adapt(NodeStorage { group: group.gid(), ..storage }))
+        Ok(self.storage.adapt(storage))
     }
 
     /// Returns the free bytes of the disk, if they can be measured.

@@ -8,9 +8,9 @@ use std::{
 
 use cluster::{
     registry::GroupId,
-    storage::{NODE_FILE, group_of_directory},
+    storage::{NODE_FILE, SERVICE_FILE, group_of_directory},
 };
-use protocol::{NodeId, record::RecordError};
+use protocol::{Gid, NodeId, record::RecordError};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use wal::{
     Disk, OpenError, RealDisk,
@@ -19,8 +19,8 @@ use wal::{
 
 use crate::error::{CliError, Exit};
 
-/// The file with the name of the layer that `synod serve` runs in the directory.
-pub(crate) const SERVICE_FILE: &str = "service";
+/// The file that lists the groups of a node of `synod serve` with `--groups`.
+pub(crate) const GROUPS_FILE: &str = "groups";
 
 /// A locked data directory. Dropping it before [`keep`](Self::keep) removes what it has created.
 pub(crate) struct DataDir {
@@ -43,13 +43,18 @@ impl DataDir {
     /// Locks a directory, and first creates it and its parents if they are missing.
     pub(crate) fn create(path: &Path) -> Result<Self, CliError> {
         let new_dirs = check_creatable(path)?;
-        let disk = RealDisk::create(path).inspect_err(|error| {
-            // A directory that another process has locked is that process's to remove.
-            if !matches!(error, OpenError::Locked { .. }) {
-                remove_empty(&new_dirs);
+        match RealDisk::create(path) {
+            Ok(disk) => {
+                let disk = Arc::new(disk);
+                Ok(Self { path: path.to_owned(), disk, new_dirs, earlier_files: None })
             }
-        })?;
-        Ok(Self { path: path.to_owned(), disk: Arc::new(disk), new_dirs, earlier_files: None })
+            // A directory that another process has locked is that process's to remove.
+            Err(error @ OpenError::Locked { .. }) => Err(error.into()),
+            Err(error) => {
+                remove_empty(&new_dirs);
+                Err(error.into())
+            }
+        }
     }
 
     /// Returns whether the directory has no file of a node.
@@ -59,8 +64,11 @@ impl DataDir {
 
     /// Creates the files of a new node.
     pub(crate) fn init(&mut self, id: NodeId) -> Result<(), OpenError> {
-        self.earlier_files = self.disk.list().ok().filter(|_| self.is_empty());
-        wal::init(&*self.disk, wal::random_disk_id(), id, &wal::Config::default()).map(drop)
+        if self.is_empty() {
+            self.earlier_files = self.disk.list().ok();
+        }
+        wal::init(&*self.disk, wal::random_disk_id(), id, &wal::Config::default())?;
+        Ok(())
     }
 
     /// Keeps what has been created. Call it before any other node can learn of this one.
@@ -81,6 +89,7 @@ impl Drop for DataDir {
                 let _ = self.disk.remove(name);
             }
         }
+
         remove_empty(&self.new_dirs);
     }
 }
@@ -107,8 +116,11 @@ pub(crate) fn exists(path: &Path) -> Result<bool, CliError> {
         Ok(_) => return unusable(path, "is a file, not a directory: choose another path"),
         Err(error) => error,
     };
+
     // The cause may lie with a parent.
-    path.parent().map(exists).transpose()?;
+    if let Some(parent) = path.parent() {
+        exists(parent)?;
+    }
     match error.kind() {
         io::ErrorKind::NotFound if path.is_symlink() => {
             unusable(path, "is a symbolic link whose target is missing: mount or create the target")
@@ -122,9 +134,8 @@ pub(crate) fn exists(path: &Path) -> Result<bool, CliError> {
 fn check_usable(path: &Path) -> Result<(), CliError> {
     if !exists(path)? {
         let message = format!(
-            "{} holds no node, because it does not exist: correct --data, or add --bootstrap \
-                 once if this is a new node; if it had data, its disk is lost and it must not \
-                 vote",
+            "{} holds no node, because it does not exist: correct --data, or add --bootstrap once \
+             if this is a new node; if it had data, its disk is lost and it must not vote",
             path.display()
         );
         return Err(CliError::new(Exit::Environment, message));
@@ -163,11 +174,45 @@ pub(crate) fn is_of_start(path: &Path) -> bool {
     path.join(NODE_FILE).is_file() && !path.join(IDENTITY_FILE).exists()
 }
 
+/// Returns whether `path` is the directory of a node of `synod serve` with `--groups`.
+pub(crate) fn is_of_groups(path: &Path) -> bool {
+    if path.join(GROUPS_FILE).is_file() {
+        return true;
+    }
+    // The node may have lost that file.
+    path.join(SERVICE_FILE).is_file() && groups_below(path).is_ok_and(|groups| !groups.is_empty())
+}
+
+/// Returns the groups of a sharded store that have a subdirectory in `path`.
+pub(crate) fn groups_below(path: &Path) -> io::Result<Vec<Gid>> {
+    let mut groups = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        if let Some(GroupId::Shards(group)) =
+            entry.file_name().to_str().and_then(group_of_directory)
+            && entry.path().is_dir()
+        {
+            groups.push(group);
+        }
+    }
+    Ok(groups)
+}
+
 /// Returns the node's directory and the group, if `path` is a replica's subdirectory of `synod start`.
 pub(crate) fn replica_of_start(path: &Path) -> Option<(PathBuf, GroupId)> {
+    split_replica_path(path).filter(|(parent, _)| is_of_start(parent))
+}
+
+/// Returns the node's directory and the group, if `path` is a replica's subdirectory of `synod serve`.
+pub(crate) fn replica_of_groups(path: &Path) -> Option<(PathBuf, GroupId)> {
+    split_replica_path(path).filter(|(parent, _)| is_of_groups(parent))
+}
+
+/// Returns the parent of `path` and the group, if `path` is named like a replica's subdirectory.
+fn split_replica_path(path: &Path) -> Option<(PathBuf, GroupId)> {
     let path = path.canonicalize().ok()?;
     let group = group_of_directory(path.file_name()?.to_str()?)?;
-    Some((path.parent().filter(|parent| is_of_start(parent))?.to_owned(), group))
+    Some((path.parent()?.to_owned(), group))
 }
 
 /// Returns the next step for a node of `synod start` whose directory `data` is damaged.

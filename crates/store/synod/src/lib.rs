@@ -55,6 +55,7 @@ mod error;
 mod features;
 mod flags;
 mod gateway;
+mod group_dirs;
 mod help;
 mod inspection;
 mod line_editor;

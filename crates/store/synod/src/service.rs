@@ -3,10 +3,10 @@
 use std::{fs, path::Path};
 
 use anyhow::Context;
-use cluster::registry::GroupId;
+use cluster::{registry::GroupId, storage::SERVICE_FILE};
 
 use crate::{
-    data_dir::{self, SERVICE_FILE},
+    data_dir,
     error::{CliError, Exit},
     output_file::{IfExists, OutputFile},
 };
@@ -37,6 +37,9 @@ impl Service {
                 GroupId::Shardmaster => Self::Shardmaster,
                 GroupId::Locks => Self::Lockmgr,
             }));
+        }
+        if let Some((node_dir, _)) = data_dir::replica_of_groups(dir) {
+            return Self::of(&node_dir);
         }
 
         let path = dir.join(SERVICE_FILE);

@@ -45,8 +45,8 @@ struct Host {
     service: Service,
     /// The addresses of this node and of the others that it was added with.
     addrs: BTreeMap<NodeId, Addr>,
-    /// The node's disk, unless the [`Parts`] supply one.
-    disk: SimDisk,
+    /// The disk of the replica of each group, unless the [`Parts`] supply the disks.
+    disks: BTreeMap<Gid, SimDisk>,
 }
 
 /// A cluster of real servers in one process.
@@ -98,9 +98,14 @@ impl TestCluster {
     }
 
     fn add_hosts(&mut self, service: &Service, addrs: BTreeMap<NodeId, Addr>) {
+        let groups = match service {
+            #[cfg(feature = "shardkv")]
+            Service::Shards(groups, _) => groups.clone(),
+            _ => BTreeSet::from([Gid::NONE]),
+        };
         for node in addrs.keys() {
-            let host =
-                Host { service: service.clone(), addrs: addrs.clone(), disk: SimDisk::new() };
+            let disks = groups.iter().map(|group| (*group, SimDisk::new())).collect();
+            let host = Host { service: service.clone(), addrs: addrs.clone(), disks };
             self.hosts.insert(*node, host);
         }
     }
@@ -130,21 +135,19 @@ impl TestCluster {
     }
 
     fn open_storage(&self, node: NodeId) -> Result<Vec<NodeStorage>, OpenError> {
-        let host = &self.hosts[&node];
-        let disk: Arc<dyn Disk> = match &self.parts.open_disk {
-            Some(open) => {
-                let dir = self.dir.path().join(node.to_string());
-                std::fs::create_dir_all(&dir).expect("a data directory");
-                open(&dir)?
-            }
-            None => Arc::new(host.disk.clone()),
-        };
-        let groups = match &host.service {
-            #[cfg(feature = "shardkv")]
-            Service::Shards(groups, _) => groups.clone(),
-            _ => BTreeSet::from([Gid::NONE]),
-        };
-        (self.parts.open_storage)(disk, node, &groups)
+        let mut storages = Vec::new();
+        for (&group, simulated) in &self.hosts[&node].disks {
+            let disk: Arc<dyn Disk> = match &self.parts.open_disk {
+                Some(open) => {
+                    let dir = self.dir.path().join(format!("{node}-group-{}", group.0));
+                    std::fs::create_dir_all(&dir).expect("a data directory");
+                    open(&dir)?
+                }
+                None => Arc::new(simulated.clone()),
+            };
+            storages.push((self.parts.open_storage)(disk, node, group)?);
+        }
+        Ok(storages)
     }
 
     async fn open(
@@ -207,9 +210,10 @@ impl TestCluster {
         drop(server);
     }
 
-    /// Returns a node's simulated disk.
+    /// Returns the simulated disk of a node that is not one of a sharded store's groups.
     pub fn disk(&mut self, node: NodeId) -> &mut SimDisk {
-        &mut self.hosts.get_mut(&node).expect("a known node").disk
+        let host = self.hosts.get_mut(&node).expect("a known node");
+        host.disks.get_mut(&Gid::NONE).expect("the node has no groups")
     }
 
     /// Stops all servers, the first group last.
@@ -223,11 +227,12 @@ impl TestCluster {
     pub async fn cut_power(&mut self, nodes: &[NodeId]) {
         // Nothing here waits, so no server can acknowledge a write that its disk's image lacks.
         let mut shutdowns = Vec::new();
-        for &node in nodes {
-            self.power_cuts += 1;
-            let seed = self.power_cuts;
-            *self.disk(node) = self.disk(node).crash_image(seed);
-            shutdowns.push(self.running.remove(&node).expect("the node is running").stop());
+        for node in nodes {
+            for disk in self.hosts.get_mut(node).expect("a known node").disks.values_mut() {
+                self.power_cuts += 1;
+                *disk = disk.crash_image(self.power_cuts);
+            }
+            shutdowns.push(self.running.remove(node).expect("the node is running").stop());
         }
 
         for result in futures_util::future::join_all(shutdowns).await {

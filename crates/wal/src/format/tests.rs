@@ -1,26 +1,27 @@
 //! Golden bytes and checksums of the on-disk format.
 
-use protocol::NodeId;
+use std::sync::Arc;
+
+use protocol::{ClusterId, Gid, NodeId};
 use simulator::Golden;
 
 use crate::disk::read_file;
 use crate::format::{
     DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
-    StreamBounds,
 };
+use crate::production::cluster_file::{CLUSTER_FILE, ClusterFile};
 use crate::production::identity::DiskIdentity;
-use crate::production::snapshots::SnapshotStore;
-use crate::{Config, SimDisk, StreamId, init};
+use crate::production::snapshots::{self, SnapshotStore};
+use crate::{Config, SimDisk, init};
 
-fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8]) -> RecordHeader {
+fn sample_record_header(kind: RecordKind, lsn: u64, payload: &[u8]) -> RecordHeader {
     RecordHeader {
         payload_crc: crc32c::crc32c(payload),
         len: payload.len() as u32,
         kind,
-        stream,
         prev_checksum: 0x0A0B_0C0D,
         lsn,
-        position: 0x0102_0304_0506_0708,
+        frame_number: 0x0102_0304_0506_0708,
         segment: 9,
         durable_mark: 0x0102_0304_0506_0707,
     }
@@ -37,9 +38,9 @@ fn disk_format_matches_golden_bytes() {
         "mark" => RecordKind::Mark,
     );
     let headers = [
-        sample_record_header(RecordKind::Data, 5, 77, b"12345678"),
-        sample_record_header(RecordKind::Truncate, 255, 78, b""),
-        sample_record_header(RecordKind::Mark, 0, 0, b""),
+        sample_record_header(RecordKind::Data, 77, b"12345678"),
+        sample_record_header(RecordKind::Truncate, 78, b""),
+        sample_record_header(RecordKind::Mark, 0, b""),
     ];
     assert_eq!(headers.iter().map(|header| name_of(&header.kind)).collect::<Vec<_>>(), all_names);
     for header in headers {
@@ -53,7 +54,7 @@ fn disk_format_matches_golden_bytes() {
             assert_eq!(RecordHeader::decode(&corrupted), None, "bit {bit} went unnoticed");
         }
     }
-    golden.section("the header of a segment, with the bounds of streams 0 and 255");
+    golden.section("the header of a segment");
     golden.add("segment", &sample_segment_header().encode());
     golden.section("the identity of a node, after init and after the first open");
     let disk = SimDisk::new();
@@ -64,41 +65,36 @@ fn disk_format_matches_golden_bytes() {
     let opened = DiskIdentity::open(&disk, node).unwrap();
     assert_eq!(opened, DiskIdentity { disk: id, node, incarnation: 1 });
     golden.add("identity, opened", &read_file(&disk, "identity").unwrap());
-    golden.section("a snapshot of stream 7 at index 300");
-    let snapshots = SnapshotStore::new(std::sync::Arc::new(disk.clone()));
-    let saved = crate::production::snapshots::SnapshotId { stream: StreamId(7), index: 300 };
-    snapshots.save(&saved, Box::new(|output| output.write_all(b"state"))).unwrap();
-    golden.add(&saved.file_name(), &read_file(&disk, &saved.file_name()).unwrap());
-    golden.section("the cluster file: checksum, version, owner, cluster, used and removed groups");
-    let cluster = crate::production::cluster_file::ClusterFile::open(
-        std::sync::Arc::new(disk.clone()),
-        node,
-        id,
-    )
-    .unwrap();
-    cluster.save_id(protocol::ClusterId(300)).unwrap();
-    cluster.note_used(protocol::Gid(7)).unwrap();
-    cluster.note_removed(protocol::Gid(8)).unwrap();
-    golden
-        .add("cluster", &read_file(&disk, crate::production::cluster_file::CLUSTER_FILE).unwrap());
+
+    let cluster = Arc::new(ClusterFile::open(Arc::new(disk.clone()), node, id).unwrap());
+    cluster.create(Gid(7), false).unwrap();
+    golden.section("a snapshot of group 7 at index 300");
+    let store = SnapshotStore::new(Arc::new(disk.clone())).owned_by(Arc::clone(&cluster));
+    store.save(300, Box::new(|output| output.write_all(b"state"))).unwrap();
+    let name = snapshots::file_name(300);
+    golden.add(&name, &read_file(&disk, &name).unwrap());
+
+    golden.section("the cluster file: checksum, version, owner, group, cluster, used, removed");
+    cluster.save_id(ClusterId(300)).unwrap();
+    cluster.note_used().unwrap();
+    golden.add("cluster", &read_file(&disk, CLUSTER_FILE).unwrap());
     golden.finish();
 }
 
 fn sample_segment_header() -> SegmentHeader {
-    let mut streams = vec![StreamBounds::default(); crate::format::MAX_STREAMS];
-    streams[0] = StreamBounds { first_needed: 3, next_lsn: 9 };
-    streams[255] = StreamBounds { first_needed: 1, next_lsn: 2 };
     SegmentHeader {
         disk: protocol::DiskId(0x99AA_BBCC_DDEE_FF00),
         node: NodeId(0x0203),
         segment: 9,
         previous_segment: 8,
         oldest_segment: 6,
-        first_position: 1000,
+        first_frame: 1000,
         prev_checksum: 0x0A0B_0C0D,
         incarnation: 4,
         len: 64 << 10,
-        streams,
+        first_lsn: 700,
+        first_needed: 3,
+        durable_mark: 999,
     }
 }
 
@@ -108,7 +104,7 @@ fn bit_flip_anywhere_invalidates_segment_header() {
     let bytes = header.encode();
     assert_eq!(bytes.len(), SEGMENT_HEADER_LEN);
     assert!(
-        matches!(SegmentHeader::decode(&bytes), DecodedHeader::Valid(decoded) if *decoded == header)
+        matches!(SegmentHeader::decode(&bytes), DecodedHeader::Valid(decoded) if decoded == header)
     );
     // Bytes 8..12 hold the version, which is tested below.
     for byte in (0..SEGMENT_HEADER_LEN).filter(|byte| !(8..12).contains(byte)) {
@@ -117,6 +113,6 @@ fn bit_flip_anywhere_invalidates_segment_header() {
         assert!(matches!(SegmentHeader::decode(&corrupted), DecodedHeader::Invalid), "byte {byte}");
     }
     let mut newer = bytes;
-    newer[8] = 2;
-    assert!(matches!(SegmentHeader::decode(&newer), DecodedHeader::UnknownVersion(2)));
+    newer[8] = 9;
+    assert!(matches!(SegmentHeader::decode(&newer), DecodedHeader::UnknownVersion(9)));
 }

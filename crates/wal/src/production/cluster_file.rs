@@ -1,10 +1,9 @@
-//! The file that notes a node's cluster id, and which of its groups have a log.
+//! The file that notes a replica's group and cluster id, and whether its log has had a record.
 //!
-//! A [`Log`] cannot tell a missing file from a first start. So this file notes a group before its
-//! first record counts as durable, and an empty log is refused from then on.
+//! A [`Log`] cannot tell a missing file from a first start. So this file notes the log's use before
+//! its first record counts as durable, and an empty log is refused from then on.
 
 use std::{
-    collections::BTreeSet,
     io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, ready},
@@ -19,7 +18,7 @@ use crate::{Disk, OpenError};
 /// Name of the cluster file.
 pub const CLUSTER_FILE: &str = "cluster";
 
-/// A node's cluster file. Each change blocks until it is durable, and happens once per node or group.
+/// A replica's cluster file. Each change blocks until it is durable, and happens only once.
 pub struct ClusterFile {
     disk: Arc<dyn Disk>,
     owner: Owner,
@@ -41,13 +40,14 @@ impl Owner {
 }
 
 /// What the file holds after a CRC32C and its owner.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 struct Contents {
+    group: Gid,
     cluster: Option<ClusterId>,
-    /// The groups whose logs have had a record.
-    used: BTreeSet<Gid>,
-    /// The groups that have removed this node.
-    removed: BTreeSet<Gid>,
+    /// Whether the log has had a record.
+    is_used: bool,
+    /// Whether the group has removed this node.
+    is_removed: bool,
 }
 
 impl ClusterFile {
@@ -89,7 +89,7 @@ impl ClusterFile {
     /// Returns the cluster id, once it is saved.
     #[must_use]
     pub fn id(&self) -> Option<ClusterId> {
-        self.lock().as_ref()?.cluster
+        self.read().cluster
     }
 
     /// Saves the cluster id. The first one stays.
@@ -99,37 +99,75 @@ impl ClusterFile {
         })
     }
 
-    /// Returns whether `group` has removed this node.
-    #[must_use]
-    pub fn is_removed(&self, group: Gid) -> bool {
-        self.read().removed.contains(&group)
-    }
-
-    /// Saves that `group` has removed this node, which never hosts that group again.
-    pub fn note_removed(&self, group: Gid) -> io::Result<()> {
-        self.update(|contents| {
-            contents.removed.insert(group);
-        })
-    }
-
-    /// Returns the groups whose logs have had a record, except those that have removed this node.
-    #[must_use]
-    pub fn groups(&self) -> BTreeSet<Gid> {
-        let Contents { used, removed, .. } = self.read();
-        &used - &removed
-    }
-
-    /// Creates the file if it is missing, unless the node `has_records` and so must have had one.
+    /// Gives the cluster id that one of a node's `files` has to the others. A file lacks the id if its
+    /// replica was added later, or if the node crashed while it saved the id.
     ///
     /// # Errors
     ///
-    /// [`OpenError::PartiallyInitialized`], or if the disk fails.
-    pub fn create(&self, has_records: bool) -> Result<(), OpenError> {
-        if has_records && !self.exists() {
+    /// [`OpenError::WrongOwner`] if two files have different ids, or if the disk fails.
+    pub fn share_id(files: &[Arc<Self>]) -> Result<(), OpenError> {
+        let Some(id) = files.iter().find_map(|file| file.id()) else { return Ok(()) };
+
+        for file in files {
+            if let Some(other) = file.id()
+                && other != id
+            {
+                return Err(file.wrong_owner(format!("cluster {other}"), format!("cluster {id}")));
+            }
+        }
+        for file in files {
+            file.save_id(id).map_err(OpenError::ClusterFile)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the replica's group.
+    #[must_use]
+    pub fn group(&self) -> Gid {
+        self.read().group
+    }
+
+    /// Returns whether the log has had a record.
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        self.read().is_used
+    }
+
+    /// Returns whether the group has removed this node.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        self.read().is_removed
+    }
+
+    /// Saves that the group has removed this node, which never hosts that group again.
+    pub fn note_removed(&self) -> io::Result<()> {
+        self.update(|contents| contents.is_removed = true)
+    }
+
+    /// Checks that the file, if there is one, belongs to a replica of `group`.
+    ///
+    /// # Errors
+    ///
+    /// [`OpenError::WrongOwner`].
+    pub fn check_group(&self, group: Gid) -> Result<(), OpenError> {
+        if self.exists() && self.group() != group {
+            let found = format!("group {}", self.group().0);
+            return Err(self.wrong_owner(found, format!("group {}", group.0)));
+        }
+        Ok(())
+    }
+
+    /// Creates the file for a replica of `group` if it is missing, unless the log `has_records` and
+    /// so must have had one.
+    pub(crate) fn create(&self, group: Gid, has_records: bool) -> Result<(), OpenError> {
+        if self.exists() {
+            return Ok(());
+        }
+        if has_records {
             let reason = format!("it has a log but no file {CLUSTER_FILE}");
             return Err(OpenError::PartiallyInitialized { dir: self.disk.location(), reason });
         }
-        self.update(|_| ()).map_err(OpenError::ClusterFile)
+        self.update(|contents| contents.group = group).map_err(OpenError::ClusterFile)
     }
 
     /// Returns whether the disk has the file.
@@ -138,25 +176,28 @@ impl ClusterFile {
         self.lock().is_some()
     }
 
-    /// Saves that the log of `group` has had a record.
-    pub(crate) fn note_used(&self, group: Gid) -> io::Result<()> {
-        self.update(|contents| {
-            contents.used.insert(group);
-        })
+    /// Saves that the log has had a record.
+    pub(crate) fn note_used(&self) -> io::Result<()> {
+        self.update(|contents| contents.is_used = true)
+    }
+
+    fn wrong_owner(&self, found: String, expected: String) -> OpenError {
+        let file = CLUSTER_FILE.to_owned();
+        OpenError::WrongOwner { dir: self.disk.location(), file, found, expected }
     }
 
     fn read(&self) -> Contents {
-        self.lock().clone().unwrap_or_default()
+        self.lock().unwrap_or_default()
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Contents>> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies `change` durably. Holds the lock meanwhile, because the node's groups share the file.
+    /// Applies `change` durably. Holds the lock meanwhile, because several tasks share the file.
     fn update(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
         let mut contents = self.lock();
-        let mut changed = contents.clone().unwrap_or_default();
+        let mut changed = contents.unwrap_or_default();
         change(&mut changed);
         if contents.as_ref() == Some(&changed) {
             return Ok(());
@@ -173,17 +214,16 @@ impl ClusterFile {
     }
 }
 
-/// An empty log, which notes its group in the cluster file before it reports its first record.
+/// An empty log, which notes its use in the cluster file before it reports its first record.
 pub(crate) struct NewLog {
     log: Box<dyn Log + Send>,
-    group: Gid,
-    /// The cluster file, until the group is noted in it.
+    /// The cluster file, until the use is noted in it.
     unnoted_in: Option<Arc<ClusterFile>>,
 }
 
 impl NewLog {
-    pub(crate) fn new(log: Box<dyn Log + Send>, file: Arc<ClusterFile>, group: Gid) -> Self {
-        Self { log, group, unnoted_in: Some(file) }
+    pub(crate) fn new(log: Box<dyn Log + Send>, file: Arc<ClusterFile>) -> Self {
+        Self { log, unnoted_in: Some(file) }
     }
 }
 
@@ -199,7 +239,7 @@ impl Log for NewLog {
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         let durable = ready!(self.log.poll_durable(cx))?;
         if let Some(file) = &self.unnoted_in {
-            file.note_used(self.group)?;
+            file.note_used()?;
             self.unnoted_in = None;
         }
         Poll::Ready(Ok(durable))

@@ -16,7 +16,7 @@ use crate::{Disk, OpenError};
 pub const IDENTITY_FILE: &str = "identity";
 
 pub(crate) const MAGIC: [u8; 8] = *b"SYNODIDN";
-pub(crate) const VERSION: u32 = 3;
+pub(crate) const VERSION: u32 = 4;
 const ENCODED_LEN: usize = 40;
 
 /// Draws the id for a new data directory from the operating system's randomness.

@@ -14,7 +14,7 @@ use protocol::Lsn;
 use crate::error::Corruption;
 use crate::production::identity::DiskIdentity;
 use crate::scan::{InspectedRecord, Scan};
-use crate::{Disk, OpenError, RealDisk, RecoveredStream, StreamId};
+use crate::{Disk, OpenError, RealDisk, Recovered};
 
 /// Maximum number of scans of a log that keeps changing.
 const MAX_ATTEMPTS: usize = 20;
@@ -33,19 +33,10 @@ pub struct Inspection {
     pub segments: usize,
     /// Number of segment files that are preallocated or no longer needed.
     pub unused_segments: usize,
-    /// Position of the last valid record, counted across all streams.
-    pub position: u64,
-    /// The highest position that the log itself proves to be durable.
+    /// Number of the last valid frame.
+    pub last_frame: u64,
+    /// The highest frame number that the log itself proves to be durable.
     pub durable_mark: u64,
-    /// The streams that ever held a record.
-    pub streams: Vec<StreamReport>,
-}
-
-/// A summary of one stream's retained records.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamReport {
-    /// Id of the stream.
-    pub stream: StreamId,
     /// LSN of the first retained record. Earlier records were truncated.
     pub first_lsn: Lsn,
     /// Number of retained records.
@@ -55,11 +46,10 @@ pub struct StreamReport {
 }
 
 impl Inspection {
-    /// Returns the retained payload bytes of all streams, as [`Stats`](crate::Stats) does for an
-    /// open log.
+    /// Returns whether the log has ever had a record, even if all its records are truncated.
     #[must_use]
-    pub fn live_bytes(&self) -> u64 {
-        self.streams.iter().map(|stream| stream.live_bytes).sum()
+    pub fn has_had_records(&self) -> bool {
+        self.first_lsn > Lsn(1) || self.records > 0
     }
 }
 
@@ -84,7 +74,7 @@ pub enum Integrity {
 ///
 /// # Errors
 ///
-/// Fails like [`Wal::open`](crate::Wal::open), except that corruption is returned as an
+/// Fails like [`FileLog::open`](crate::FileLog::open), except that corruption is returned as an
 /// [`Integrity`].
 pub fn inspect(
     disk: &dyn Disk,
@@ -99,9 +89,11 @@ pub fn inspect(
                 verdict: Integrity::Corrupt(corruption),
                 segments: 0,
                 unused_segments: 0,
-                position: 0,
+                last_frame: 0,
                 durable_mark: 0,
-                streams: Vec::new(),
+                first_lsn: Lsn(1),
+                records: 0,
+                live_bytes: 0,
             });
         }
         Err(error) => return Err(error),
@@ -111,20 +103,16 @@ pub fn inspect(
         Some(tail) => Integrity::TornTail { file: tail.file.clone(), offset: tail.offset as u64 },
         None => Integrity::Clean,
     };
-    let streams = scan.used_streams().map(|(stream, state)| StreamReport {
-        stream,
-        first_lsn: Lsn(state.first_needed),
-        records: state.next_lsn.saturating_sub(state.first_needed),
-        live_bytes: state.records.values().map(|record| record.len() as u64).sum(),
-    });
     Ok(Inspection {
         identity,
         verdict,
         segments: scan.segments.len(),
         unused_segments: scan.unused_files.len(),
-        position: scan.position,
+        last_frame: scan.last_frame,
         durable_mark: scan.durable_mark,
-        streams: streams.collect(),
+        first_lsn: Lsn(scan.records.first_needed),
+        records: scan.records.payloads.len() as u64,
+        live_bytes: scan.records.payloads.iter().map(|payload| payload.len() as u64).sum(),
     })
 }
 
@@ -149,8 +137,8 @@ pub fn inspect_dir(
     for _ in 0..MAX_ATTEMPTS {
         // A repeated scan begins with records that `visit` has already seen.
         let result = inspect(&disk, &mut |entry| {
-            if entry.position > last_visited {
-                last_visited = entry.position;
+            if entry.frame_number > last_visited {
+                last_visited = entry.frame_number;
                 visit(entry);
             }
         });
@@ -188,9 +176,9 @@ pub fn verify_dir(dir: &Path) -> Result<Inspection, OpenError> {
 ///
 /// # Errors
 ///
-/// Fails like [`Wal::open`](crate::Wal::open). Errors may be transient while the log is being
-/// written.
-pub fn read_records(disk: &dyn Disk) -> Result<Vec<RecoveredStream>, OpenError> {
+/// Fails like [`FileLog::open`](crate::FileLog::open). Errors may be transient while the log is
+/// being written.
+pub fn read_records(disk: &dyn Disk) -> Result<Recovered, OpenError> {
     let identity = DiskIdentity::peek(disk)?;
-    Ok(Scan::read(disk, &identity)?.into_recovered_streams())
+    Ok(Scan::read(disk, &identity)?.into_recovered())
 }

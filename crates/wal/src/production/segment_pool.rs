@@ -4,7 +4,7 @@
 //! writer therefore rarely waits for a file, and does not run out of space in the middle of a
 //! write. The files of a new log begin small and double in size.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,9 +33,8 @@ pub(crate) struct LiveSegment {
     pub(crate) number: u64,
     pub(crate) len: u64,
     pub(crate) file: Arc<dyn DiskFile>,
-    pub(crate) first_position: u64,
-    /// Highest LSN of each stream in this segment. Cleared when compaction has copied the records.
-    pub(crate) highest_lsns: BTreeMap<u32, u64>,
+    /// LSN that the segment's first record has, or will have.
+    pub(crate) first_lsn: u64,
 }
 
 /// A preallocated or recycled segment file that is ready for use.

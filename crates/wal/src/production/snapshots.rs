@@ -2,23 +2,24 @@
 //!
 //! ```text
 //!  0 "SYNODSNP"     12 u64 index     24 u64 cluster or 0    end-12 u64 length up to here
-//!  8 u32 version    20 u32 stream    32 payload             end-4  u32 checksum of 0..end-12
+//!  8 u32 version    20 u32 group     32 payload             end-4  u32 checksum of 0..end-12
 //! ```
 //!
+//! A snapshot is known by its *index*: it covers all slots below that one.
 //! Snapshots are written and read incrementally, so no file is ever in memory as a whole.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use protocol::ClusterId;
+use protocol::{ClusterId, Gid};
 
+use crate::Disk;
 use crate::disk::DiskFile;
 use crate::production::cluster_file::ClusterFile;
-use crate::{Disk, StreamId};
 
 /// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";
-pub(crate) const VERSION: u32 = 4;
+pub(crate) const VERSION: u32 = 5;
 const HEADER_LEN: usize = 32;
 const TRAILER_LEN: usize = 12;
 const BUFFER_BYTES: usize = 64 << 10;
@@ -39,8 +40,8 @@ pub type ReadPayload<T> = fn(SnapshotHeader, &mut SnapshotReader<'_>) -> T;
 pub struct SnapshotHeader {
     /// The snapshot covers all slots below this one.
     pub index: u64,
-    /// The log stream whose records it replaces.
-    pub stream: StreamId,
+    /// The group of the replica that wrote it. The groups of one cluster have different states.
+    pub group: Gid,
     /// The cluster of the replica that wrote it, if that knew its cluster id already.
     pub cluster: Option<ClusterId>,
 }
@@ -65,7 +66,7 @@ impl SnapshotHeader {
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&self.index.to_le_bytes());
-        bytes.extend_from_slice(&self.stream.0.to_le_bytes());
+        bytes.extend_from_slice(&self.group.0.to_le_bytes());
         bytes.extend_from_slice(&self.cluster.map_or(0, |id| id.0).to_le_bytes());
         bytes
     }
@@ -77,7 +78,7 @@ impl SnapshotHeader {
         let cluster = u64::from_le_bytes(bytes[24..].try_into().expect("8 bytes"));
         Ok(Self {
             index: u64::from_le_bytes(bytes[12..20].try_into().expect("8 bytes")),
-            stream: StreamId(u32::from_le_bytes(bytes[20..24].try_into().expect("4 bytes"))),
+            group: Gid(u32::from_le_bytes(bytes[20..24].try_into().expect("4 bytes"))),
             cluster: (cluster != 0).then_some(ClusterId(cluster)),
         })
     }
@@ -263,49 +264,32 @@ impl Write for FileCursor {
     }
 }
 
-/// Identifies a snapshot file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SnapshotId {
-    /// The stream whose records the snapshot replaces.
-    pub stream: StreamId,
-    /// The snapshot covers all slots below this one.
-    pub index: u64,
+/// Returns the name of the file of the snapshot `index`.
+#[must_use]
+pub fn file_name(index: u64) -> String {
+    format!("snap-{index:020}")
 }
 
-impl SnapshotId {
-    /// Returns the snapshot's file name.
-    #[must_use]
-    pub fn file_name(&self) -> String {
-        format!("snap-{:03}-{:020}", self.stream.0, self.index)
-    }
+fn unfinished_name(index: u64) -> String {
+    format!("{}.tmp", file_name(index))
+}
 
-    /// Returns the header of the file, without a cluster.
-    #[must_use]
-    pub fn header(&self) -> SnapshotHeader {
-        SnapshotHeader { index: self.index, stream: self.stream, cluster: None }
-    }
-
-    fn unfinished_name(&self) -> String {
-        format!("{}.tmp", self.file_name())
-    }
-
-    pub(crate) fn from_file_name(name: &str) -> Option<Self> {
-        let (stream, index) = name.strip_prefix("snap-")?.split_once('-')?;
-        let snapshot = Self { stream: StreamId(stream.parse().ok()?), index: index.parse().ok()? };
-        (snapshot.file_name() == name).then_some(snapshot)
-    }
+/// Parses a snapshot's index from a file name. Returns `None` for other files.
+fn index_of(name: &str) -> Option<u64> {
+    let index = name.strip_prefix("snap-")?.parse().ok()?;
+    (file_name(index) == name).then_some(index)
 }
 
 /// The result of [`SnapshotStore::newest`].
 #[derive(Debug)]
 pub struct NewestSnapshot<T> {
-    /// Id and contents of the newest valid snapshot, if any.
-    pub snapshot: Option<(SnapshotId, T)>,
+    /// Index and contents of the newest valid snapshot, if any.
+    pub snapshot: Option<(u64, T)>,
     /// An error message for each newer snapshot that could not be read.
     pub skipped: Vec<String>,
 }
 
-/// The snapshot files of all streams on one disk.
+/// The snapshot files of one replica.
 pub struct SnapshotStore {
     disk: Arc<dyn Disk>,
     owner: Option<Arc<ClusterFile>>,
@@ -318,43 +302,46 @@ impl SnapshotStore {
         Self { disk, owner: None }
     }
 
-    /// Marks new snapshots with the cluster id in `file`, and refuses those of other clusters.
+    /// Marks new snapshots with the cluster and the group in `file`, and refuses those of others.
     #[must_use]
     pub fn owned_by(self, file: Arc<ClusterFile>) -> Self {
         Self { owner: Some(file), ..self }
     }
 
-    fn cluster(&self) -> Option<ClusterId> {
-        self.owner.as_ref()?.id()
+    /// Returns the header for this replica's snapshot `index`.
+    fn header(&self, index: u64) -> SnapshotHeader {
+        match &self.owner {
+            Some(file) => SnapshotHeader { index, group: file.group(), cluster: file.id() },
+            None => SnapshotHeader { index, group: Gid::NONE, cluster: None },
+        }
     }
 
     /// Atomically saves a snapshot and returns its size in bytes. After an error, no unfinished
     /// file remains.
-    pub fn save(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<u64> {
-        if let Err(error) = self.write_unfinished(snapshot, payload) {
-            let _ = self.discard(snapshot);
+    pub fn save(&self, index: u64, payload: WritePayload<'_>) -> io::Result<u64> {
+        if let Err(error) = self.write_unfinished(index, payload) {
+            let _ = self.discard(index);
             return Err(error);
         }
-        self.finish(snapshot)
+        self.finish(index)
     }
 
-    fn write_unfinished(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<()> {
-        let mut writer = self.create(snapshot)?;
+    fn write_unfinished(&self, index: u64, payload: WritePayload<'_>) -> io::Result<()> {
+        let mut writer = self.create(index)?;
         payload(&mut writer)?;
         writer.end()
     }
 
     /// Starts an unfinished file. After [`PayloadWriter::end`], call [`finish`](Self::finish).
-    pub fn create(&self, snapshot: &SnapshotId) -> io::Result<PayloadWriter> {
-        self.discard(snapshot)?;
-        let file = self.disk.create(&snapshot.unfinished_name())?;
-        let header = SnapshotHeader { cluster: self.cluster(), ..snapshot.header() };
-        header.start(Box::new(FileCursor { file, offset: 0 }))
+    pub fn create(&self, index: u64) -> io::Result<PayloadWriter> {
+        self.discard(index)?;
+        let file = self.disk.create(&unfinished_name(index))?;
+        self.header(index).start(Box::new(FileCursor { file, offset: 0 }))
     }
 
     /// Writes a downloaded chunk to an unfinished file. Chunks may arrive in any order.
-    pub fn write_chunk(&self, snapshot: &SnapshotId, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let name = snapshot.unfinished_name();
+    pub fn write_chunk(&self, index: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let name = unfinished_name(index);
         let file = self.disk.open(&name).or_else(|_| self.disk.create(&name))?;
         FileCursor { file, offset }.write_all(bytes)
     }
@@ -364,30 +351,30 @@ impl SnapshotStore {
     /// # Errors
     ///
     /// `InvalidData` if it is corrupt, or a disk error. The unfinished file is then removed.
-    pub fn finish(&self, snapshot: &SnapshotId) -> io::Result<u64> {
-        let result = self.try_finish(snapshot);
+    pub fn finish(&self, index: u64) -> io::Result<u64> {
+        let result = self.try_finish(index);
         if result.is_err() {
-            let _ = self.discard(snapshot);
+            let _ = self.discard(index);
         }
         result
     }
 
-    fn try_finish(&self, snapshot: &SnapshotId) -> io::Result<u64> {
-        let name = snapshot.unfinished_name();
+    fn try_finish(&self, index: u64) -> io::Result<u64> {
+        let name = unfinished_name(index);
         let file = self.disk.open(&name)?;
         file.sync()?;
 
         // Detect a lost write now, while the log that this file replaces still exists.
-        self.read_file(&name, snapshot, |_, _| ())?;
+        self.read_file(&name, index, |_, _| ())?;
 
-        self.disk.rename(&name, &snapshot.file_name())?;
+        self.disk.rename(&name, &file_name(index))?;
         self.disk.sync_dir()?;
         file.size()
     }
 
-    /// Removes the unfinished file of `snapshot`, if there is one.
-    pub fn discard(&self, snapshot: &SnapshotId) -> io::Result<()> {
-        match self.disk.remove_gradually(&snapshot.unfinished_name()) {
+    /// Removes the unfinished file of the snapshot `index`, if there is one.
+    pub fn discard(&self, index: u64) -> io::Result<()> {
+        match self.disk.remove_gradually(&unfinished_name(index)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
@@ -397,19 +384,18 @@ impl SnapshotStore {
     pub fn discard_unfinished(&self) -> io::Result<()> {
         for name in self.disk.list()? {
             if let Some(finished_name) = name.strip_suffix(".tmp")
-                && let Some(snapshot) = SnapshotId::from_file_name(finished_name)
+                && let Some(index) = index_of(finished_name)
             {
-                self.discard(&snapshot)?;
+                self.discard(index)?;
             }
         }
         Ok(())
     }
 
-    /// Lists a stream's snapshots, newest first, without verifying them.
-    pub fn list(&self, stream: StreamId) -> io::Result<Vec<SnapshotId>> {
+    /// Lists the indexes of the snapshots, newest first, without verifying the files.
+    pub fn list(&self) -> io::Result<Vec<u64>> {
         let names = self.disk.list()?;
-        let snapshots = names.iter().rev().filter_map(|name| SnapshotId::from_file_name(name));
-        Ok(snapshots.filter(|snapshot| snapshot.stream == stream).collect())
+        Ok(names.iter().rev().filter_map(|name| index_of(name)).collect())
     }
 
     /// Returns the newest valid snapshot, skipping and reporting unreadable ones.
@@ -417,19 +403,15 @@ impl SnapshotStore {
     /// # Errors
     ///
     /// Fails only if the directory cannot be listed.
-    pub fn newest<T>(
-        &self,
-        stream: StreamId,
-        decode: ReadPayload<T>,
-    ) -> io::Result<NewestSnapshot<T>> {
+    pub fn newest<T>(&self, decode: ReadPayload<T>) -> io::Result<NewestSnapshot<T>> {
         let mut skipped = Vec::new();
-        for snapshot in self.list(stream)? {
-            match self.read(&snapshot, decode) {
+        for index in self.list()? {
+            match self.read(index, decode) {
                 Ok(decoded) => {
-                    return Ok(NewestSnapshot { snapshot: Some((snapshot, decoded)), skipped });
+                    return Ok(NewestSnapshot { snapshot: Some((index, decoded)), skipped });
                 }
                 Err(error) => {
-                    skipped.push(format!("cannot read {}: {error}", snapshot.file_name()));
+                    skipped.push(format!("cannot read {}: {error}", file_name(index)));
                 }
             }
         }
@@ -442,9 +424,9 @@ impl SnapshotStore {
     ///
     /// `NotFound` if it is missing or is removed during the read, `InvalidData` if it is corrupt,
     /// or a disk error.
-    pub fn read<T>(&self, snapshot: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
-        let name = snapshot.file_name();
-        let result = self.read_file(&name, snapshot, decode);
+    pub fn read<T>(&self, index: u64, decode: ReadPayload<T>) -> io::Result<T> {
+        let name = file_name(index);
+        let result = self.read_file(&name, index, decode);
         if result.is_err() {
             // `retain` renames a file and then shrinks it, which looks like corruption to a reader.
             // If the file is gone, report that instead.
@@ -453,21 +435,25 @@ impl SnapshotStore {
         result
     }
 
-    /// Reads the file `name`, and checks that it is the snapshot `id` of this cluster.
-    fn read_file<T>(&self, name: &str, id: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
+    /// Reads the file `name`, and checks that it is the snapshot `index` of this replica's group.
+    fn read_file<T>(&self, name: &str, index: u64, decode: ReadPayload<T>) -> io::Result<T> {
         let file = self.disk.open(name)?;
         let len = file.size()?;
         let (header, decoded) =
             SnapshotHeader::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
 
-        if let Some(other) = header.cluster
-            && self.owner.is_some()
-            && self.cluster() != Some(other)
-        {
-            return Err(corrupt(&format!("it belongs to another cluster ({other})")));
+        if let Some(owner) = &self.owner {
+            if let Some(other) = header.cluster
+                && owner.id() != Some(other)
+            {
+                return Err(corrupt(&format!("it belongs to another cluster ({other})")));
+            }
+            if header.group != owner.group() {
+                return Err(corrupt(&format!("it belongs to another group ({})", header.group.0)));
+            }
         }
-        if header.stream != id.stream || header.index != id.index {
-            return Err(corrupt("its stream or index differs from the one in its name"));
+        if header.index != index {
+            return Err(corrupt("its index differs from the one in its name"));
         }
         Ok(decoded)
     }
@@ -477,8 +463,8 @@ impl SnapshotStore {
     /// # Errors
     ///
     /// If the file is corrupt, the stream fails with `InvalidData` before it returns the last byte.
-    pub fn open(&self, snapshot: &SnapshotId) -> io::Result<impl Read + Send + use<>> {
-        let file = self.disk.open(&snapshot.file_name())?;
+    pub fn open(&self, index: u64) -> io::Result<impl Read + Send + use<>> {
+        let file = self.disk.open(&file_name(index))?;
         let len = payload_len(file.size()?)?;
         let mut body = Checksummed::new(FileCursor { file, offset: 0 });
         body.read_exact(&mut [0; HEADER_LEN])?;
@@ -488,13 +474,8 @@ impl SnapshotStore {
     /// Returns a snapshot file's total length and up to `len` bytes from `offset`.
     ///
     /// The chunk is not verified: the receiver verifies the assembled snapshot.
-    pub fn read_chunk(
-        &self,
-        snapshot: &SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> io::Result<(u64, Vec<u8>)> {
-        let file = self.disk.open(&snapshot.file_name())?;
+    pub fn read_chunk(&self, index: u64, offset: u64, len: usize) -> io::Result<(u64, Vec<u8>)> {
+        let file = self.disk.open(&file_name(index))?;
         let total = file.size()?;
         let offset = offset.min(total);
         let mut bytes = vec![0; (total - offset).min(len as u64) as usize];
@@ -502,20 +483,20 @@ impl SnapshotStore {
         Ok((total, bytes))
     }
 
-    /// Durably removes a stream's snapshots, except those for whose index `keep` returns true.
+    /// Durably removes the snapshots, except those for whose index `keep` returns true.
     ///
     /// # Errors
     ///
     /// After an error, only some of them may have been removed.
-    pub fn retain(&self, stream: StreamId, keep: &dyn Fn(u64) -> bool) -> io::Result<()> {
-        for snapshot in &self.list(stream)? {
-            if keep(snapshot.index) {
+    pub fn retain(&self, keep: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        for index in self.list()? {
+            if keep(index) {
                 continue;
             }
             // A file that is partly removed must not look like a corrupt snapshot.
-            self.disk.rename(&snapshot.file_name(), &snapshot.unfinished_name())?;
+            self.disk.rename(&file_name(index), &unfinished_name(index))?;
             self.disk.sync_dir()?;
-            self.discard(snapshot)?;
+            self.discard(index)?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The reserve of disk space, and the admission of writes that protects it.
 //!
-//! A node on a full disk must still be able to start, to delete and to compact. The log measures
-//! the [`Space`] beyond its own reserve. A store subtracts what it needs for compaction, and the
+//! A node on a full disk must still be able to start, to delete and to take a snapshot. The log
+//! measures the [`Space`] beyond its own reserve. A store subtracts what its snapshots need, and the
 //! rest is its *headroom*. A [`WriteBudget`] admits writes only while there is headroom.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub const DEFAULT_QUOTA_BYTES: u64 = 8 << 30;
 pub const HEADROOM_PER_BYTE: u64 = 16;
 
 /// The number of intervals without headroom after which writes are refused instead of delayed. The
-/// delay lets the measurements catch up with a compaction that has just freed space.
+/// delay lets the measurements catch up with a snapshot that has just freed space.
 pub const GRACE_INTERVALS: u8 = 5;
 
 /// A measurement of a node's disk.
@@ -31,11 +31,32 @@ pub struct Space {
     pub available_bytes: u64,
     /// The total size of the finished snapshots.
     pub snapshot_bytes: u64,
+    /// The size of the log's reserve.
+    pub reserve_bytes: u64,
 }
 
 impl Space {
     /// The space of a disk that cannot be measured.
-    pub const UNLIMITED: Self = Self { available_bytes: u64::MAX, snapshot_bytes: 0 };
+    pub const UNLIMITED: Self =
+        Self { available_bytes: u64::MAX, snapshot_bytes: 0, reserve_bytes: 0 };
+
+    /// Combines the measurements of several logs whose directories are on the same disk.
+    ///
+    /// Each log has counted the same free bytes, and has subtracted only its own reserve.
+    #[must_use]
+    pub fn of_shared_disk(spaces: &[Self]) -> Self {
+        let Some(least) = spaces.iter().min_by_key(|space| space.available_bytes) else {
+            return Self::UNLIMITED;
+        };
+
+        let reserve_bytes: u64 = spaces.iter().map(|space| space.reserve_bytes).sum();
+        let other_reserves = reserve_bytes - least.reserve_bytes;
+        Self {
+            available_bytes: least.available_bytes.saturating_sub(other_reserves),
+            snapshot_bytes: spaces.iter().map(|space| space.snapshot_bytes).sum(),
+            reserve_bytes,
+        }
+    }
 
     /// Computes the space. `live_bytes` is the total size of the segments in use, and
     /// `unwritten_bytes` is the unused part of the current segment.
@@ -65,8 +86,9 @@ impl Space {
 
         // The reserve holds the next segment, the copy of the last segment that a restart makes,
         // and a quarter of a segment for logging deletes.
-        let reserve = 2 * segment_bytes + segment_bytes / 4;
-        Self { available_bytes: unused_bytes.saturating_sub(reserve), snapshot_bytes }
+        let reserve_bytes = 2 * segment_bytes + segment_bytes / 4;
+        let available_bytes = unused_bytes.saturating_sub(reserve_bytes);
+        Self { available_bytes, snapshot_bytes, reserve_bytes }
     }
 }
 

@@ -1,12 +1,6 @@
-//! A replica's storage: its log stream, recovered records and snapshots, on disk or in memory.
+//! A replica's storage: its log, recovered records and snapshots, on disk or in memory.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    path::Path,
-    pin::Pin,
-    sync::Arc,
-};
+use std::{io, path::Path, pin::Pin, sync::Arc};
 
 use protocol::{DiskId, Gid, Log, Lsn, NodeId};
 
@@ -16,7 +10,7 @@ use crate::production::snapshots::SnapshotStore;
 use crate::production::space::DEFAULT_QUOTA_BYTES;
 use crate::production::versions::check_versions;
 use crate::testing::sim_disk::SimDisk;
-use crate::{Config, Disk, MemoryLog, OpenError, RealDisk, StreamId, Wal, random_disk_id};
+use crate::{Config, Disk, FileLog, MemoryLog, OpenError, RealDisk, Wal, random_disk_id};
 
 /// The executor for a server's snapshot I/O.
 #[derive(Clone)]
@@ -27,9 +21,6 @@ pub enum SnapshotExecutor {
     /// awaits the result, to simulate the disk's latency.
     Task(Arc<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>),
 }
-
-/// The highest group id that a log can store. A group's id is its stream id.
-pub const MAX_GROUP: Gid = Gid(crate::format::MAX_STREAMS as u32 - 1);
 
 /// A log that was just opened, and the records that it has recovered.
 pub struct OpenedLog<L> {
@@ -50,15 +41,15 @@ pub struct NodeStorage {
     pub log: Box<dyn Log + Send>,
     /// The first retained LSN, and the records from there on.
     pub recovered: (Lsn, Vec<Vec<u8>>),
-    /// Snapshot store, shared by the node's replicas.
+    /// The replica's snapshots.
     pub snapshots: Arc<SnapshotStore>,
-    /// The node's cluster id and the groups that it has hosted, shared by the node's replicas.
+    /// The file with the cluster id, which also notes whether the log has had records.
     pub cluster: Arc<ClusterFile>,
     /// Executor for snapshot I/O.
     pub snapshot_executor: SnapshotExecutor,
     /// Random seed that differs for each incarnation.
     pub seed: u64,
-    /// The node's whole log, if it is on disk. Keeps it open and provides statistics.
+    /// The writer of `log`, if that is a [`FileLog`]. Keeps the log open and provides statistics.
     pub wal: Option<Arc<Wal>>,
     /// The size of the replica's state at which its group refuses writes. Ignored if `wal` is
     /// `None`.
@@ -76,7 +67,7 @@ impl NodeStorage {
         Ok(())
     }
 
-    /// Opens the data directory of a node that hosts a single group.
+    /// Opens the data directory of a replica whose group has no id, as outside a sharded store.
     ///
     /// # Errors
     ///
@@ -85,119 +76,84 @@ impl NodeStorage {
         Self::open_on(Arc::new(RealDisk::open(path)?), node, config)
     }
 
-    /// Opens the storage of a single group on an initialized `disk`. Fails like
-    /// [`open`](Self::open).
+    /// Does the same as [`open`](Self::open) on an initialized `disk`.
     pub fn open_on(disk: Arc<dyn Disk>, node: NodeId, config: Config) -> Result<Self, OpenError> {
-        let mut storages = Self::open_shared_on(disk, node, config, &BTreeSet::from([Gid::NONE]))?;
-        Ok(storages.remove(0))
+        Self::open_group(disk, node, Gid::NONE, config)
     }
 
-    /// Opens one storage for each group, in order. They share one log, so one sync serves all of
-    /// them.
+    /// Opens the storage of a replica of `group` on an initialized `disk`. Each replica of a node needs
+    /// a disk of its own, such as a subdirectory.
     ///
     /// # Errors
     ///
-    /// [`OpenError::UnlistedGroup`] if the log has records of a group that is not in `groups` and
-    /// has not removed the node, or any error of [`open`](Self::open).
-    ///
-    /// # Panics
-    ///
-    /// If a group id exceeds [`MAX_GROUP`].
-    pub fn open_shared_on(
+    /// [`OpenError::WrongOwner`] if the disk was first opened for another group, or any error of
+    /// [`open`](Self::open).
+    pub fn open_group(
         disk: Arc<dyn Disk>,
         node: NodeId,
+        group: Gid,
         config: Config,
-        groups: &BTreeSet<Gid>,
-    ) -> Result<Vec<Self>, OpenError> {
+    ) -> Result<Self, OpenError> {
         check_versions(&*disk)?;
         // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
 
         let identity = DiskIdentity::open(&*disk, node)?;
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, identity.disk)?);
-        let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
-        cluster.create(!recovered.is_empty())?;
+        cluster.check_group(group)?;
+        let (log, recovered) = FileLog::open(Arc::clone(&disk), &identity, config)?;
 
-        let wal = Arc::new(wal);
-        let snapshots = Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster)));
-        for stream in &recovered {
-            // The node may have crashed just after its removal.
-            discard_if_removed(Gid(stream.stream.0), &cluster, &wal, &snapshots)
-                .map_err(OpenError::Snapshots)?;
-        }
-
-        let mut by_group: BTreeMap<Gid, (Lsn, Vec<Vec<u8>>)> = recovered
-            .into_iter()
-            .map(|stream| (Gid(stream.stream.0), (stream.first_lsn, stream.records)))
-            .collect();
-        let mut storages = Vec::new();
-        for &group in groups {
-            storages.push(Self {
-                group,
-                log: Box::new(wal.stream(StreamId(group.0))),
-                recovered: by_group.remove(&group).unwrap_or((Lsn(1), Vec::new())),
-                snapshots: Arc::clone(&snapshots),
-                snapshot_executor: SnapshotExecutor::Thread,
-                seed: identity.incarnation
-                    ^ (u64::from(node.0) << 48)
-                    ^ (u64::from(group.0) << 24)
-                    ^ identity.disk.0,
-                cluster: Arc::clone(&cluster),
-                wal: Some(Arc::clone(&wal)),
-                quota_bytes: DEFAULT_QUOTA_BYTES,
-            });
-        }
-
-        // The remaining records belong to groups that are not in `groups`.
-        if let Some(unlisted) = by_group.keys().find(|group| !cluster.is_removed(**group)) {
-            return Err(OpenError::UnlistedGroup(*unlisted));
-        }
-        Ok(storages)
+        let storage = Self {
+            group,
+            wal: Some(Arc::clone(log.wal())),
+            log: Box::new(log),
+            recovered: (recovered.first_lsn, recovered.records),
+            snapshots: Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster))),
+            cluster,
+            snapshot_executor: SnapshotExecutor::Thread,
+            seed: identity.incarnation ^ (u64::from(node.0) << 48) ^ identity.disk.0,
+            quota_bytes: DEFAULT_QUOTA_BYTES,
+        };
+        storage.cluster.create(group, storage.has_records())?;
+        Ok(storage)
     }
 
-    /// Opens one storage for each group, in order, with logs of your own. `open` opens or creates
-    /// the log of a group; `conformance::check_log` tests such a function.
+    /// Opens the storage of a replica of `group` with a log of your own. `open` opens or creates that
+    /// log; `conformance::check_log` tests such a function.
     ///
     /// The cluster file and the snapshots are files on `disk`. There is no quota, and no check of
     /// free space.
     ///
     /// # Errors
     ///
-    /// If `open` fails, if the disk belongs to another node or has logs but no cluster file, or
-    /// if a group that is not in `groups` has had records.
+    /// If `open` fails, or if the disk belongs to another node or group, or has a log but no cluster
+    /// file.
     pub fn open_custom<L: Log + Send + 'static>(
         disk: Arc<dyn Disk>,
         node: NodeId,
-        groups: &BTreeSet<Gid>,
-        mut open: impl FnMut(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>,
-    ) -> Result<Vec<Self>, OpenError> {
+        group: Gid,
+        open: impl FnOnce(Arc<dyn Disk>) -> io::Result<OpenedLog<L>>,
+    ) -> Result<Self, OpenError> {
         check_versions(&*disk)?;
-        let dir = disk.location();
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, DiskId::default())?);
-        if let Some(unlisted) = cluster.groups().difference(groups).next() {
-            return Err(OpenError::UnlistedGroup(*unlisted));
-        }
+        cluster.check_group(group)?;
 
         let snapshots = SnapshotStore::new(Arc::clone(&disk)).owned_by(Arc::clone(&cluster));
-        let snapshots = Arc::new(snapshots);
         snapshots.discard_unfinished().map_err(OpenError::Snapshots)?;
 
-        let mut storages = Vec::new();
-        for &group in groups {
-            let OpenedLog { log, first_lsn, records } = open(Arc::clone(&disk), group)
-                .map_err(OpenError::io(&dir, format!("open the log of {group}")))?;
-            storages.push(Self {
-                group,
-                log: Box::new(log),
-                recovered: (first_lsn, records),
-                snapshots: Arc::clone(&snapshots),
-                cluster: Arc::clone(&cluster),
-                ..Self::in_memory(random_disk_id().0)
-            });
-        }
-
-        cluster.create(storages.iter().any(Self::has_records))?;
-        Ok(storages)
+        let dir = disk.location();
+        let OpenedLog { log, first_lsn, records } =
+            open(disk).map_err(OpenError::io(&dir, "open the log"))?;
+        let storage = Self {
+            group,
+            log: Box::new(log),
+            recovered: (first_lsn, records),
+            snapshots: Arc::new(snapshots),
+            cluster,
+            ..Self::in_memory(random_disk_id().0)
+        };
+        storage.cluster.create(group, storage.has_records())?;
+        Ok(storage)
     }
 
     /// Returns whether the log has ever had a record, even if all its records are truncated.
@@ -215,14 +171,14 @@ impl NodeStorage {
     pub fn check_log(self) -> Result<Self, OpenError> {
         if self.has_records() {
             // The directory may have been restored, or the node crashed just before the note.
-            self.cluster.note_used(self.group).map_err(OpenError::ClusterFile)?;
+            self.cluster.note_used().map_err(OpenError::ClusterFile)?;
             return Ok(self);
         }
-        if self.cluster.groups().contains(&self.group) {
+        if self.cluster.is_used() {
             return Err(OpenError::LogLost(self.group));
         }
 
-        let log = NewLog::new(self.log, Arc::clone(&self.cluster), self.group);
+        let log = NewLog::new(self.log, Arc::clone(&self.cluster));
         Ok(Self { log: Box::new(log), ..self })
     }
 
@@ -244,23 +200,4 @@ impl NodeStorage {
             quota_bytes: DEFAULT_QUOTA_BYTES,
         }
     }
-}
-
-/// Discards the records and snapshots of `group`, if it has removed the node and the node has other
-/// groups. The records would keep the segments of the shared log from being reused.
-///
-/// # Panics
-///
-/// If the group's log is in use.
-pub fn discard_if_removed(
-    group: Gid,
-    cluster: &ClusterFile,
-    wal: &Wal,
-    snapshots: &SnapshotStore,
-) -> io::Result<()> {
-    if !cluster.is_removed(group) || cluster.groups().is_empty() {
-        return Ok(());
-    }
-    wal.stream(StreamId(group.0)).truncate_prefix(Lsn(u64::MAX));
-    snapshots.retain(StreamId(group.0), &|_| false)
 }

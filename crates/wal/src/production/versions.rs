@@ -4,7 +4,7 @@
 //! later release has written.
 
 use crate::production::identity::{self, IDENTITY_FILE};
-use crate::production::snapshots::{self, SnapshotId};
+use crate::production::snapshots;
 use crate::{Disk, OpenError, format};
 
 /// Checks the format versions of the identity, the log segments and the snapshots on `disk`. It changes
@@ -16,7 +16,8 @@ use crate::{Disk, OpenError, format};
 pub fn check_versions(disk: &dyn Disk) -> Result<(), OpenError> {
     let dir = disk.location();
     for file in disk.list().map_err(OpenError::io(&dir, "list the files"))? {
-        let is_snapshot = SnapshotId::from_file_name(&file).is_some();
+        // Another format may name its snapshots differently.
+        let is_snapshot = file.starts_with("snap-") && !file.ends_with(".tmp");
         let (magic, supported) = if file == IDENTITY_FILE {
             (identity::MAGIC, identity::VERSION)
         } else if format::segment_number(&file).is_some() {

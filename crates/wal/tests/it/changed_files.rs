@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::{Config, Disk, RealDisk, StreamId};
+use wal::{Config, Disk, RealDisk};
 
 use super::open_dir;
 
@@ -16,7 +16,7 @@ const SEGMENT: &str = "wal-000000000002";
 fn assert_log_fails_after(change: fn(&Path, &Path) -> std::io::Result<()>) {
     let root = tempfile::tempdir().unwrap();
     let [dir, copy]: [PathBuf; 2] = ["node", "copy"].map(|name| root.path().join(name));
-    let mut log = open_dir(&dir, Config::small()).0.stream(StreamId(0));
+    let (mut log, _) = open_dir(&dir, Config::small());
     fs::create_dir(&copy).unwrap();
     for name in [SEGMENT, "identity"] {
         fs::copy(dir.join(name), copy.join(name)).unwrap();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 
-use protocol::{Gid, Log, Lsn, record};
+use protocol::{Log, Lsn, record};
 use wal::conformance::{Directory, check_disk, check_log, check_log_on, check_volatile_log};
 use wal::directory::{read_file, write_atomically};
 use wal::{Config, Disk, DiskFile, MemoryLog, NodeStorage, RealDisk, SimDisk, storage::OpenedLog};
@@ -22,16 +22,11 @@ fn simulated_disk_conforms() {
     check_disk(|disk: &SimDisk| Ok(disk.clone()));
 }
 
-fn open_file_log(
-    disk: Arc<dyn Disk>,
-    group: Gid,
-    config: Config,
-) -> io::Result<OpenedLog<impl Log + use<>>> {
+fn open_file_log(disk: Arc<dyn Disk>, config: Config) -> io::Result<OpenedLog<impl Log + use<>>> {
     if disk.list()?.is_empty() {
         wal::init(&*disk, DISK, NODE, &config).map_err(io::Error::other)?;
     }
-    let storages = NodeStorage::open_shared_on(disk, NODE, config, &[Gid(0), Gid(1)].into());
-    let storage = storages.map_err(io::Error::other)?.remove(group.0 as usize);
+    let storage = NodeStorage::open_on(disk, NODE, config).map_err(io::Error::other)?;
     let (first_lsn, records) = storage.recovered;
     Ok(OpenedLog { log: storage.log, first_lsn, records })
 }
@@ -39,7 +34,7 @@ fn open_file_log(
 #[test]
 fn file_log_conforms() {
     for inline in [true, false] {
-        check_log(|disk, group| open_file_log(disk, group, Config { inline, ..tiny_config() }));
+        check_log(|disk| open_file_log(disk, Config { inline, ..tiny_config() }));
     }
 }
 
@@ -47,7 +42,7 @@ fn file_log_conforms() {
 fn file_log_conforms_on_real_disk() {
     check_log_on(|dir: &Directory| {
         let disk = RealDisk::open(dir.path()).map_err(io::Error::other)?;
-        open_file_log(Arc::new(disk), Gid(0), Config::small())
+        open_file_log(Arc::new(disk), Config::small())
     });
 }
 
@@ -225,7 +220,6 @@ pub(super) enum LogBug {
     OverwritesRecoveredRecords,
     RecoversPadding,
     RestartsLsnsWhenEmpty,
-    IgnoresGroup,
     TruncatesTooMuch,
     FallsBackToOlderFile,
     ForgetsError,
@@ -256,12 +250,8 @@ struct Progress {
 }
 
 impl BuggyLog {
-    pub(super) fn open(
-        disk: Arc<dyn Disk>,
-        group: Gid,
-        bug: LogBug,
-    ) -> io::Result<OpenedLog<Self>> {
-        let name = format!("log-{}", if bug == LogBug::IgnoresGroup { 0 } else { group.0 });
+    pub(super) fn open(disk: Arc<dyn Disk>, bug: LogBug) -> io::Result<OpenedLog<Self>> {
+        let name = "log".to_owned();
         let read = read_file(&*disk, &name).or_else(|_| read_file(&*disk, &format!("{name}.old")));
         let (mut first, mut records): (u64, Vec<Vec<u8>>) = match read {
             Err(error) if error.kind() == ErrorKind::NotFound => (1, Vec::new()),
@@ -384,7 +374,7 @@ impl Drop for BuggyLog {
 
 #[test]
 fn suite_detects_every_log_bug() {
-    check_log(|disk, group| BuggyLog::open(disk, group, LogBug::None));
+    check_log(|disk| BuggyLog::open(disk, LogBug::None));
     let bugs = [
         (LogBug::NeverSyncs, "Durable"),
         (LogBug::SyncsOnlyWhenDropped, "Durable"),
@@ -395,7 +385,6 @@ fn suite_detects_every_log_bug() {
         (LogBug::OverwritesRecoveredRecords, "Durable"),
         (LogBug::RecoversPadding, "Intact"),
         (LogBug::RestartsLsnsWhenEmpty, "Identity"),
-        (LogBug::IgnoresGroup, "Identity"),
         (LogBug::TruncatesTooMuch, "Truncation"),
         (LogBug::FallsBackToOlderFile, "Lost log"),
         (LogBug::ForgetsError, "Fail-stop"),
@@ -406,6 +395,6 @@ fn suite_detects_every_log_bug() {
         (LogBug::CountsTruncatedRecordsTwice, "Reports"),
     ];
     for (bug, expected) in bugs {
-        assert_fails(bug, expected, || check_log(|disk, group| BuggyLog::open(disk, group, bug)));
+        assert_fails(bug, expected, || check_log(|disk| BuggyLog::open(disk, bug)));
     }
 }

@@ -3,21 +3,20 @@
 use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::format::SEGMENT_HEADER_LEN;
-use wal::{Integrity, OpenError, SimDisk, StreamId, internals::verify};
+use wal::{Integrity, OpenError, SimDisk, internals::verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
 /// Returns a log of 60 records over several segments. A final mark record proves them all durable.
 fn log_with_several_segments() -> SimDisk {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline_config());
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, _) = open_sim(&disk, inline_config());
     for lsn in 1..=60u64 {
         log.append(&[lsn as u8; 700]);
         log.submit();
         await_durable(&mut log, Lsn(lsn)).unwrap();
     }
-    wal.flush_mark();
+    log.wal().flush_mark();
     disk.synced_copy()
 }
 

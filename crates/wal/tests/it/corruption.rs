@@ -112,7 +112,7 @@ fn describe_damage(old: &[u8], new: &[u8]) -> String {
 fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     let disk = sample.disk.synced_copy();
     simulator::begin_run();
-    simulator::event!("three streams write a log of several segments");
+    simulator::event!("a replica writes a log of several segments");
     for (name, bytes) in corrupted {
         simulator::event!("{name} {}", describe_damage(&sample.files[name], bytes));
         disk.remove(name).unwrap();

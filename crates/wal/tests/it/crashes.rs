@@ -9,7 +9,7 @@ use simulator::event;
 use wal::await_durable;
 use wal::internals::read_records;
 use wal::internals::{DiskFault, DiskOp, FaultKind};
-use wal::{Config, FileLog, OpenError, RecoveredStream, SimDisk, StreamId, Wal};
+use wal::{Config, FileLog, OpenError, Recovered, SimDisk};
 
 use super::{open_sim, tiny_config, try_open_sim};
 use Step::{AppendLarge, AppendSmall, Reopen, Rotate, Submit, Truncate};
@@ -17,21 +17,21 @@ use Step::{AppendLarge, AppendSmall, Reopen, Rotate, Submit, Truncate};
 /// One step of a workload.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Appends a record of a few bytes to stream 0.
+    /// Appends a record of a few bytes.
     AppendSmall,
-    /// Appends a record of several sectors to stream 1.
+    /// Appends a record of several sectors.
     AppendLarge,
-    /// Submits both streams and waits until they are durable.
+    /// Submits the appended records and waits until they are durable.
     Submit,
     /// Starts a new segment.
     Rotate,
-    /// Truncates all durable records of the given stream except the last.
-    Truncate(usize),
+    /// Truncates all durable records except the last.
+    Truncate,
     /// Restarts the process without power loss.
     Reopen,
 }
 
-/// The records of one stream that must or may be recovered.
+/// The records that must or may be recovered.
 #[derive(Clone, Default)]
 pub(super) struct Model {
     /// All submitted records.
@@ -42,30 +42,23 @@ pub(super) struct Model {
     pub(super) first_needed: u64,
 }
 
-/// Asserts that the recovered streams agree with their models.
-pub(super) fn assert_matches_models(recovered: &[RecoveredStream], models: &[Model]) {
-    let is_known = |found: &RecoveredStream| (found.stream.0 as usize) < models.len();
-    assert!(recovered.iter().all(is_known), "Intact: a stream that was never used has records");
-    for (id, Model { submitted, durable, first_needed }) in (0..).zip(models) {
-        let found = recovered.iter().find(|found| found.stream == StreamId(id));
-        let (first, records) =
-            found.map_or((1, &[][..]), |found| (found.first_lsn.0, &found.records));
-        let last = first + records.len() as u64 - 1;
-        assert!(
-            last >= *durable,
-            "Durable: record {durable} of stream {id} was durable, but recovery ends at {last}"
-        );
-        assert!(
-            first <= 1.max(*first_needed),
-            "Truncation: stream {id} needs record {first_needed}, but recovery starts at {first}"
-        );
-        let written = submitted.get(first as usize - 1..last as usize);
-        simulator::assert_same!(
-            written,
-            Some(records),
-            "Intact: stream {id} has records that were never written"
-        );
-    }
+/// Asserts that the recovered records agree with their model.
+pub(super) fn assert_matches_model(recovered: &Recovered, model: &Model) {
+    let Model { submitted, durable, first_needed } = model;
+    let first = recovered.first_lsn.0;
+    let last = recovered.last_lsn().0;
+    assert!(last >= *durable, "Durable: record {durable} was durable, but recovery ends at {last}");
+    assert!(
+        first <= 1.max(*first_needed),
+        "Truncation: record {first_needed} is needed, but recovery starts at {first}"
+    );
+
+    let written = submitted.get(first as usize - 1..last as usize);
+    simulator::assert_same!(
+        written,
+        Some(&recovered.records[..]),
+        "Intact: the log has records that were never written"
+    );
 }
 
 /// Unwraps the result of a recovery from a disk without corruption.
@@ -110,15 +103,14 @@ impl Drop for Crashes {
     }
 }
 
-/// A log with two streams, and its model.
+/// A log and its model.
 #[derive(Default)]
 struct Workload {
     config: Config,
     disk: SimDisk,
-    wal: Option<Wal>,
-    logs: Vec<FileLog>,
-    queued: [Vec<Vec<u8>>; 2],
-    models: [Model; 2],
+    log: Option<FileLog>,
+    queued: Vec<Vec<u8>>,
+    model: Model,
     appended: u64,
 }
 
@@ -137,67 +129,62 @@ impl Workload {
 
     fn reopen(&mut self) {
         event!("the process starts, and opens the log");
-        self.wal = None;
-        self.logs.clear();
-        self.queued = Default::default();
+        self.log = None;
+        self.queued.clear();
 
-        let (wal, recovered) = opened(try_open_sim(&self.disk, self.config));
-        assert_matches_models(&recovered, &self.models);
-        for (id, model) in (0..).map(StreamId).zip(&mut self.models) {
-            // Recovered records must survive from now on, and lost ones must not reappear.
-            model.durable = recovered
-                .iter()
-                .find(|found| found.stream == id)
-                .map_or(0, |found| found.last_lsn().0);
-            model.submitted.truncate(model.durable as usize);
-            self.logs.push(wal.stream(id));
-        }
-        self.wal = Some(wal);
+        let (log, recovered) = opened(try_open_sim(&self.disk, self.config));
+        assert_matches_model(&recovered, &self.model);
+        // Recovered records must survive from now on, and lost ones must not reappear.
+        self.model.durable = recovered.last_lsn().0;
+        self.model.submitted.truncate(self.model.durable as usize);
+        self.log = Some(log);
     }
 
-    fn append(&mut self, stream: usize, size: usize) {
+    fn log(&mut self) -> &mut FileLog {
+        self.log.as_mut().expect("the log is open")
+    }
+
+    fn append(&mut self, size: usize) {
         self.appended += 1;
         let mut record = vec![self.appended as u8; size];
         record[..8].copy_from_slice(&self.appended.to_le_bytes());
-        self.logs[stream].append(&record);
-        self.queued[stream].push(record);
-        let lsn = self.models[stream].submitted.len() + self.queued[stream].len();
-        event!("stream {stream} appends record {lsn}, of {size} bytes");
+        self.log().append(&record);
+        self.queued.push(record);
+        let lsn = self.model.submitted.len() + self.queued.len();
+        event!("the replica appends record {lsn}, of {size} bytes");
     }
 
-    fn truncate(&mut self, stream: usize, first_needed: u64) {
-        event!("stream {stream} truncates below record {first_needed}");
-        self.models[stream].first_needed = first_needed;
-        self.logs[stream].truncate_prefix(Lsn(first_needed));
+    fn submit(&mut self) -> io::Result<()> {
+        if self.queued.is_empty() {
+            return Ok(());
+        }
+        self.model.submitted.append(&mut self.queued);
+        event!("the replica submits, and waits for the report");
+        self.log().submit();
+        let last = Lsn(self.model.submitted.len() as u64);
+        self.model.durable = await_durable(self.log(), last)?.0;
+        Ok(())
+    }
+
+    fn truncate(&mut self, first_needed: u64) {
+        event!("the replica truncates below record {first_needed}");
+        self.model.first_needed = first_needed;
+        self.log().truncate_prefix(Lsn(first_needed));
     }
 
     fn step(&mut self, step: Step) -> io::Result<()> {
         match step {
-            AppendSmall => self.append(0, 20),
-            AppendLarge => self.append(1, 1500),
-            Submit => {
-                for (id, model) in self.models.iter_mut().enumerate() {
-                    if !self.queued[id].is_empty() {
-                        model.submitted.append(&mut self.queued[id]);
-                        event!("stream {id} submits, and waits for the report");
-                        self.logs[id].submit();
-                        let count = Lsn(model.submitted.len() as u64);
-                        model.durable = await_durable(&mut self.logs[id], count)?.0;
-                    }
-                }
-            }
+            AppendSmall => self.append(20),
+            AppendLarge => self.append(1500),
+            Submit => self.submit()?,
             Rotate => {
                 event!("the log starts a new segment");
-                if let Some(wal) = &self.wal {
-                    wal.rotate();
-                }
+                self.log().wal().rotate();
             }
-            Truncate(id) => {
-                self.truncate(id, self.models[id].durable.max(1));
+            Truncate => {
+                self.truncate(self.model.durable.max(1));
                 event!("the idle log is asked for a mark");
-                if let Some(wal) = &self.wal {
-                    wal.flush_mark();
-                }
+                self.log().wal().flush_mark();
             }
             Reopen => self.reopen(),
         }
@@ -213,12 +200,11 @@ impl Workload {
     /// Runs `step` and checks up to `max_images` crash images after each disk change. On one image
     /// in 16, also crashes during recovery. Returns the number of images checked.
     fn crash_during(&mut self, step: Step, max_images: usize, rng: &mut Rng) -> u64 {
-        let before = self.models.clone();
+        let durable_before = self.model.durable;
         self.disk.start_trace();
         self.run(&[step]);
         // Until the step completes, only the records that were already durable must survive.
-        let during =
-            [0, 1].map(|id| Model { durable: before[id].durable, ..self.models[id].clone() });
+        let during = Model { durable: durable_before, ..self.model.clone() };
         let mut images = 0;
         let sampler = &mut Rng::new(rng.next_u64());
         Crashes::default().check_each(
@@ -227,11 +213,11 @@ impl Workload {
             max_images,
             sampler,
             |crashes, image, is_last| {
-                let models = if is_last { &self.models } else { &during };
-                assert_matches_models(&opened(read_records(image)), models);
+                let model = if is_last { &self.model } else { &during };
+                assert_matches_model(&opened(read_records(image)), model);
                 images += 1;
                 if rng.below(16) == 0 {
-                    images += crash_during_recovery(crashes, image, self.config, models, rng);
+                    images += crash_during_recovery(crashes, image, self.config, model, rng);
                 }
             },
         );
@@ -244,16 +230,16 @@ fn crash_during_recovery(
     crashes: &mut Crashes,
     image: &SimDisk,
     config: Config,
-    models: &[Model],
+    model: &Model,
     rng: &mut Rng,
 ) -> u64 {
     image.start_trace();
-    let (_wal, recovered) = opened(try_open_sim(image, config));
-    assert_matches_models(&recovered, models);
+    let (_log, recovered) = opened(try_open_sim(image, config));
+    assert_matches_model(&recovered, model);
     let mut images = 0;
     crashes.check_each(image, 1, 2, rng, |_, second_image, is_last| {
         let found = opened(read_records(second_image));
-        assert_matches_models(&found, models);
+        assert_matches_model(&found, model);
         // Once `open` has returned, the caller may have acted on the recovered records.
         if is_last {
             simulator::assert_same!(
@@ -269,7 +255,7 @@ fn crash_during_recovery(
 
 #[test]
 fn every_small_workload_survives_every_crash() {
-    const STEPS: [Step; 6] = [AppendSmall, AppendLarge, Submit, Rotate, Truncate(0), Reopen];
+    const STEPS: [Step; 6] = [AppendSmall, AppendLarge, Submit, Rotate, Truncate, Reopen];
     let (max_steps, max_images, min_images) =
         if simulator::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
     let mut rng = Rng::new(0);
@@ -289,29 +275,29 @@ fn every_small_workload_survives_every_crash() {
 }
 
 #[test]
-fn rotation_recycling_and_compaction_survive_every_crash() {
+fn rotation_and_recycling_survive_every_crash() {
     simulator::seeds(1, |seed| {
         let mut workload = Workload::new();
         let mut rng = Rng::new(seed);
         workload.run(&[AppendSmall, Submit]);
         for step in
-            [AppendLarge, Submit, AppendLarge, Submit, AppendLarge, Submit, Truncate(1)].repeat(15)
+            [AppendLarge, Submit, AppendLarge, Submit, AppendLarge, Submit, Truncate].repeat(15)
         {
             workload.crash_during(step, 6, &mut rng);
         }
-        let segments = workload.wal.unwrap().stats().segments;
-        assert!(segments <= 4, "the idle stream's record was not copied forward");
+        let segments = workload.log().wal().stats().segments;
+        assert!(segments <= 2, "{segments} segments remain for one needed record");
     });
 }
 
 /// A segment that is smaller than the current one is removed instead of recycled.
 #[test]
 fn growing_segments_survive_every_crash() {
-    let config = Config { first_segment_bytes: 12 << 10, segment_bytes: 96 << 10, ..tiny_config() };
+    let config = Config { first_segment_bytes: 8 << 10, segment_bytes: 64 << 10, ..tiny_config() };
     simulator::seeds(1, |seed| {
         let mut workload = Workload::with_config(config);
         let mut rng = Rng::new(seed);
-        for step in [AppendLarge, Submit, Reopen, Rotate, Rotate, Truncate(1)].repeat(4) {
+        for step in [AppendLarge, Submit, Reopen, Rotate, Rotate, Truncate].repeat(4) {
             workload.crash_during(step, 6, &mut rng);
         }
     });
@@ -331,12 +317,10 @@ fn failed_sync_is_never_reported_durable() {
             for step in
                 [AppendSmall, Submit, AppendLarge, Submit, Rotate, AppendSmall, Submit].repeat(4)
             {
-                let durable =
-                    |workload: &Workload| workload.models[0].durable + workload.models[1].durable;
-                let before = durable(&workload);
+                let before = workload.model.durable;
                 has_failed |= workload.step(step).inspect_err(|error| event!("  {error}")).is_err();
                 assert!(
-                    !has_failed || durable(&workload) == before,
+                    !has_failed || workload.model.durable == before,
                     "Fail-stop: a record is reported durable after the error"
                 );
             }
@@ -356,12 +340,12 @@ fn failed_sync_is_never_reported_durable() {
 fn stale_records_in_recycled_segment_are_ignored() {
     let mut workload = Workload::new();
     for round in 0..200u64 {
-        workload.append(0, 200);
+        workload.append(200);
         workload.run(&[Submit]);
-        workload.truncate(0, round.saturating_sub(5).max(1));
+        workload.truncate(round.saturating_sub(5).max(1));
         event!("a copy of the disk loses power, and recovers");
         let (_, recovered) = opened(try_open_sim(&workload.disk.crash_image(round), tiny_config()));
-        assert_matches_models(&recovered, &workload.models);
+        assert_matches_model(&recovered, &workload.model);
     }
 }
 
@@ -372,7 +356,7 @@ fn crash_during_repeated_recovery_loses_nothing() {
     let config = tiny_config();
     for after in 0.. {
         let disk = SimDisk::new();
-        let mut log = open_sim(&disk, config).0.stream(StreamId(0));
+        let (mut log, _) = open_sim(&disk, config);
         log.append(b"vote");
         log.submit();
         drop(log);
@@ -387,7 +371,7 @@ fn crash_during_repeated_recovery_loses_nothing() {
         disk.start_trace();
         drop(open_sim(&disk, config));
         Crashes::default().check_each(&disk, 0, 4, &mut Rng::new(after), |_, image, _| {
-            assert_eq!(opened(read_records(image))[0].records, [b"vote"]);
+            assert_eq!(opened(read_records(image)).records, [b"vote"]);
         });
     }
 }

@@ -6,14 +6,14 @@ use protocol::{Log, Lsn};
 use simulator::event;
 use wal::await_durable;
 use wal::internals::{DiskFault, DiskOp, FaultKind};
-use wal::{Integrity, SimDisk, StreamId, internals::verify, snapshots::SnapshotStore};
+use wal::{FileLog, Integrity, SimDisk, internals::verify, snapshots::SnapshotStore};
 
-use super::crashes::{Model, assert_matches_models, opened};
+use super::crashes::{Model, assert_matches_model, opened};
 use super::snapshots::{read_payload, sample_payload, save};
 use super::{inline_config, open_sim, try_open_sim};
 
-/// Number of records per stream and incarnation.
-const ROUNDS: u64 = 14;
+/// Number of records per incarnation.
+const RECORDS: u64 = 28;
 
 const FAULT_TARGETS: [Option<DiskOp>; 10] = [
     None,
@@ -31,60 +31,50 @@ const FAULT_TARGETS: [Option<DiskOp>; 10] = [
 /// The results that a workload observed.
 #[derive(Default)]
 struct Observed {
-    /// Highest submitted LSN of each stream.
-    submitted: [u64; 2],
-    /// Highest LSN reported durable for each stream.
-    durable: [u64; 2],
+    /// Highest submitted LSN.
+    submitted: u64,
+    /// Highest LSN reported durable.
+    durable: u64,
     /// Index of the newest snapshot that was reported saved.
     snapshot: u64,
     has_failed: bool,
 }
 
-/// Returns a record whose length depends on its stream and whose bytes depend on its LSN.
-fn record_for(stream: usize, lsn: u64) -> Vec<u8> {
-    vec![lsn as u8; 600 + 500 * stream]
+/// Returns a record whose length and bytes depend on its LSN.
+fn record_for(lsn: u64) -> Vec<u8> {
+    vec![lsn as u8; if lsn.is_multiple_of(2) { 1100 } else { 600 }]
 }
 
-/// Appends, rotates, truncates and saves snapshots, over two incarnations with two streams. Stops
-/// when the log fails.
+/// Appends, rotates, truncates and saves snapshots, over two incarnations. Stops when the log fails.
 fn run_workload(disk: &SimDisk) -> Observed {
     let mut observed = Observed::default();
     let snapshots = SnapshotStore::new(Arc::new(disk.clone()));
     for _ in 0..2 {
         event!("the process starts, and opens the log");
-        let Ok((wal, _)) = try_open_sim(disk, inline_config()) else {
+        let Ok((mut log, _)) = try_open_sim(disk, inline_config()) else {
             event!("  that fails");
             observed.has_failed = true;
             continue;
         };
-        let mut logs = [wal.stream(StreamId(0)), wal.stream(StreamId(1))];
-        // Continue after the last durable record.
-        observed.submitted = observed.durable;
-        let mut is_poisoned = false;
-        for round in 0..ROUNDS {
-            for (id, log) in logs.iter_mut().enumerate() {
-                observed.submitted[id] += 1;
-                log.append(&record_for(id, observed.submitted[id]));
-                log.submit();
-                let report = await_durable(log, Lsn(observed.submitted[id]));
-                event!("stream {id} writes a record, and keeps its last four: {report:?}");
-                match report {
-                    Ok(durable) => {
-                        assert!(!is_poisoned, "Fail-stop: a record is reported after the error");
-                        observed.durable[id] = durable.0;
-                    }
-                    Err(_) => {
-                        is_poisoned = true;
-                        observed.has_failed = true;
-                    }
-                }
-                log.truncate_prefix(Lsn(observed.durable[id].saturating_sub(3).max(1)));
-            }
-            if round % 5 == 4 && !is_poisoned {
-                wal.rotate();
-                wal.flush_mark();
-                let index = observed.durable[0];
-                let saved = save(&snapshots, StreamId(0), index);
+        for number in 1..=RECORDS {
+            observed.submitted += 1;
+            log.append(&record_for(observed.submitted));
+            log.submit();
+            let report = await_durable(&mut log, Lsn(observed.submitted));
+            event!("the replica writes a record, and keeps its last eight: {report:?}");
+            let Ok(durable) = report else {
+                observed.has_failed = true;
+                assert_stays_failed(&mut log, &mut observed);
+                return observed;
+            };
+            observed.durable = durable.0;
+            log.truncate_prefix(Lsn(observed.durable.saturating_sub(7).max(1)));
+
+            if number % 10 == 0 {
+                log.wal().rotate();
+                log.wal().flush_mark();
+                let index = observed.durable;
+                let saved = save(&snapshots, index);
                 event!("a new segment, a mark and snapshot {index}; saved: {}", saved.is_ok());
                 if saved.is_ok() {
                     observed.snapshot = index;
@@ -93,33 +83,39 @@ fn run_workload(disk: &SimDisk) -> Observed {
                 }
                 // A failed removal is harmless, so the workload continues.
                 observed.has_failed |=
-                    snapshots.retain(StreamId(0), &|index| index >= observed.snapshot).is_err();
-            }
-            if is_poisoned {
-                return observed;
+                    snapshots.retain(&|index| index >= observed.snapshot).is_err();
             }
         }
     }
     observed
 }
 
+/// Submits one more record to a log that has failed.
+fn assert_stays_failed(log: &mut FileLog, observed: &mut Observed) {
+    observed.submitted += 1;
+    log.append(&record_for(observed.submitted));
+    log.submit();
+    let report = await_durable(log, Lsn(observed.submitted));
+    assert!(report.is_err(), "Fail-stop: a record is reported after the error");
+}
+
 fn assert_recovers(disk: &SimDisk, observed: &Observed) {
     event!("the log recovers on a working disk");
-    let (wal, recovered) = opened(try_open_sim(disk, inline_config()));
-    let model = |id: usize| Model {
-        submitted: (1..=observed.submitted[id]).map(|lsn| record_for(id, lsn)).collect(),
-        durable: observed.durable[id],
-        first_needed: observed.durable[id].saturating_sub(3),
+    let (log, recovered) = opened(try_open_sim(disk, inline_config()));
+    let model = Model {
+        submitted: (1..=observed.submitted).map(record_for).collect(),
+        durable: observed.durable,
+        first_needed: observed.durable.saturating_sub(7),
     };
-    assert_matches_models(&recovered, &[0, 1].map(model));
-    let newest =
-        SnapshotStore::new(Arc::new(disk.clone())).newest(StreamId(0), read_payload).unwrap();
-    let recovered_index = newest.snapshot.map_or(0, |(snapshot, payload)| {
-        assert_eq!(payload, sample_payload(snapshot.index));
-        snapshot.index
+    assert_matches_model(&recovered, &model);
+
+    let newest = SnapshotStore::new(Arc::new(disk.clone())).newest(read_payload).unwrap();
+    let recovered_index = newest.snapshot.map_or(0, |(index, payload)| {
+        assert_eq!(payload, sample_payload(index));
+        index
     });
     assert!(recovered_index >= observed.snapshot, "snapshot {} was saved", observed.snapshot);
-    drop(wal);
+    drop(log);
     assert_eq!(verify(disk).unwrap().verdict, Integrity::Clean);
 }
 
@@ -163,7 +159,7 @@ fn no_disk_error_loses_durable_data() {
                         "error without an injected fault"
                     );
                     if !has_fault_fired {
-                        assert_eq!(observed.durable, [2 * ROUNDS; 2]);
+                        assert_eq!(observed.durable, 2 * RECORDS);
                         break;
                     }
                 }

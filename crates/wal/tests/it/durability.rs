@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::{Config, Disk, DiskFile, FileLog, SimDisk, StreamId, Wal, directory::DiskIdentity};
+use wal::{Config, Disk, DiskFile, FileLog, SimDisk, directory::DiskIdentity};
 
 use super::{NODE, inline_config, log_with_record, open_dir, open_sim};
 
@@ -68,56 +68,52 @@ impl DiskFile for GatedFile {
 }
 
 /// Opens a log on `disk`, and returns it with a function that opens or closes its gate.
-fn open_gated(disk: SimDisk) -> (Wal, impl Fn(bool)) {
+fn open_gated(disk: SimDisk) -> (FileLog, impl Fn(bool)) {
     let gate = Arc::new((Mutex::new(true), Condvar::new()));
     drop(open_sim(&disk, Config::small()));
     let shared: Arc<dyn Disk> = Arc::new(GatedDisk { disk, gate: gate.clone() });
     let identity = DiskIdentity::open(&*shared, NODE).unwrap();
-    let (wal, _) = Wal::open(shared, &identity, Config::small()).unwrap();
+    let (log, _) = FileLog::open(shared, &identity, Config::small()).unwrap();
 
     let set_gate_open = move |open| {
         let (is_open, changed) = &*gate;
         *is_open.lock().unwrap() = open;
         changed.notify_all();
     };
-    (wal, set_gate_open)
+    (log, set_gate_open)
 }
 
 #[test]
 fn mark_covers_records_that_were_still_in_the_buffer() {
     let disk = SimDisk::new();
-    let (wal, set_gate_open) = open_gated(disk.clone());
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, set_gate_open) = open_gated(disk.clone());
     // The rotation blocks the writer, so that the record and the mark arrive in one batch.
     set_gate_open(false);
-    wal.rotate();
+    log.wal().rotate();
     log.append(b"vote");
     log.submit();
-    wal.flush_mark();
+    log.wal().flush_mark();
     set_gate_open(true);
-    drop((log, wal));
+    drop(log);
     let report = wal::internals::verify(&disk).unwrap();
-    assert_eq!(report.durable_mark, report.position - 1, "the last durable mark");
+    assert_eq!(report.durable_mark, report.last_frame - 1, "the last durable mark");
 }
 
 /// The gate blocks the first sync, so the result does not depend on thread scheduling.
 #[test]
 fn records_submitted_during_sync_share_next_sync() {
-    let (wal, set_gate_open) = open_gated(SimDisk::new());
-    let mut logs: Vec<FileLog> = (0..65).map(|id| wal.stream(StreamId(id))).collect();
-    let before = wal.stats();
+    let (mut log, set_gate_open) = open_gated(SimDisk::new());
+    let before = log.wal().stats();
     set_gate_open(false);
-    for log in &mut logs {
+    for _ in 0..65 {
         log.append(&[7; 256]);
         log.submit();
     }
-    let report = logs[0].poll_durable(&mut Context::from_waker(Waker::noop()));
+    let report = log.poll_durable(&mut Context::from_waker(Waker::noop()));
     set_gate_open(true);
     assert!(report.is_pending(), "{report:?} before the sync has finished");
-    for log in &mut logs {
-        await_durable(log, Lsn(1)).unwrap();
-    }
-    let after = wal.stats();
+    await_durable(&mut log, Lsn(65)).unwrap();
+    let after = log.wal().stats();
     assert_eq!(after.records - before.records, 65);
     // Expect the blocked sync, one for the remaining records, and up to two more, because the log
     // writes its durable mark when it becomes idle.
@@ -128,8 +124,7 @@ fn records_submitted_during_sync_share_next_sync() {
 fn timing_recovers_100_mib_within_two_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config::default();
-    let (wal, _) = open_dir(dir.path(), config);
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, _) = open_dir(dir.path(), config);
     let record = [0x5A; 1024];
     let count = 100 << 10;
     for number in 1..=count {
@@ -139,30 +134,28 @@ fn timing_recovers_100_mib_within_two_seconds() {
         }
     }
     await_durable(&mut log, Lsn(count)).unwrap();
-    drop((log, wal));
+    drop(log);
     let started = Instant::now();
-    let (_wal, recovered) = open_dir(dir.path(), config);
+    let (_log, recovered) = open_dir(dir.path(), config);
     let elapsed = started.elapsed();
-    println!("{} records of 1 KiB recovered in {elapsed:?}", recovered[0].records.len());
-    assert_eq!(recovered[0].records.len() as u64, count);
+    println!("{} records of 1 KiB recovered in {elapsed:?}", recovered.records.len());
+    assert_eq!(recovered.records.len() as u64, count);
     assert!(elapsed.as_secs_f64() < 2.0, "{elapsed:?}");
 }
 
 #[test]
 fn record_may_exceed_segment_size_but_not_limit() {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline_config());
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, _) = open_sim(&disk, inline_config());
     for size in [100, 100_000, 100] {
         log.append(&vec![size as u8; size]);
         log.submit();
     }
     await_durable(&mut log, Lsn(3)).expect("large records get a large segment");
-    drop((log, wal));
-    let (wal, recovered) = open_sim(&disk, inline_config());
-    let sizes: Vec<usize> = recovered[0].records.iter().map(Vec::len).collect();
+    drop(log);
+    let (mut log, recovered) = open_sim(&disk, inline_config());
+    let sizes: Vec<usize> = recovered.records.iter().map(Vec::len).collect();
     assert_eq!(sizes, [100, 100_000, 100]);
-    let mut log = wal.stream(StreamId(0));
     log.append(&vec![0; wal::format::MAX_RECORD_LEN]);
     log.submit();
     await_durable(&mut log, Lsn(4)).expect("exactly the limit");
@@ -175,59 +168,54 @@ fn record_may_exceed_segment_size_but_not_limit() {
 #[test]
 fn dropping_last_handle_flushes_and_stops_threads() {
     let dir = tempfile::tempdir().unwrap();
-    let (wal, _) = open_dir(dir.path(), Config::small());
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, _) = open_dir(dir.path(), Config::small());
     for _ in 0..100 {
         log.append(&[3; 100]);
         log.submit();
     }
-    drop(wal);
+    let wal = Arc::clone(log.wal());
     drop(log);
+    drop(wal);
     // The writer holds the directory lock, so reopening proves that it has stopped.
-    let (wal, recovered) = open_dir(dir.path(), Config::small());
-    assert_eq!(recovered[0].records.len(), 100);
-    assert_eq!(recovered[0].last_lsn(), Lsn(100));
-    assert_eq!(wal.stats().live_bytes, 10_000);
+    let (_, recovered) = open_dir(dir.path(), Config::small());
+    assert_eq!(recovered.records.len(), 100);
+    assert_eq!(recovered.last_lsn(), Lsn(100));
 }
 
 #[test]
 fn full_queue_loses_no_records_or_wakeups() {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, Config { segment_bytes: 4 << 20, ..Config::small() });
-    let mut logs: Vec<FileLog> = (0..4).map(|id| wal.stream(StreamId(id))).collect();
-    std::thread::scope(|scope| {
-        for log in &mut logs {
-            // Submit more records than the queue can hold, without waiting in between.
-            scope.spawn(move || {
-                for number in 1..=5000u64 {
-                    log.append(&number.to_le_bytes());
-                    log.submit();
-                }
-                await_durable(log, Lsn(5000)).unwrap();
-            });
+    let (mut log, set_gate_open) = open_gated(disk.clone());
+    // Submit more records than the queue can hold, first to a blocked writer and then to a busy one.
+    set_gate_open(false);
+    for number in 1..=20_000u64 {
+        log.append(&number.to_le_bytes());
+        log.submit();
+        if number == 5000 {
+            set_gate_open(true);
+            await_durable(&mut log, Lsn(number)).unwrap();
         }
-    });
-    drop((wal, logs));
+    }
+    await_durable(&mut log, Lsn(20_000)).unwrap();
+    drop(log);
+
     disk.crash(4);
     let (_, recovered) = open_sim(&disk, Config::small());
-    assert_eq!(recovered.len(), 4);
-    for found in recovered {
-        for (record, number) in found.records.iter().zip(1u64..) {
-            assert_eq!(*record, number.to_le_bytes());
-        }
-        assert_eq!(found.last_lsn(), Lsn(5000));
+    for (record, number) in recovered.records.iter().zip(1u64..) {
+        assert_eq!(*record, number.to_le_bytes());
     }
+    assert_eq!(recovered.last_lsn(), Lsn(20_000));
 }
 
 #[test]
 fn idle_log_writes_durable_mark() {
     let dir = tempfile::tempdir().unwrap();
-    let (wal, _log) = log_with_record(dir.path(), b"alone");
+    let log = log_with_record(dir.path(), b"alone");
     // Poll for two syncs: the record, and its durable mark after the idle delay.
     let deadline = Instant::now() + std::time::Duration::from_secs(30);
-    while wal.stats().syncs < 2 {
-        assert!(Instant::now() < deadline, "no mark was written: {:?}", wal.stats());
+    while log.wal().stats().syncs < 2 {
+        assert!(Instant::now() < deadline, "no mark was written: {:?}", log.wal().stats());
         std::thread::yield_now();
     }
-    assert_eq!(wal.stats().records, 1);
+    assert_eq!(log.wal().stats().records, 1);
 }

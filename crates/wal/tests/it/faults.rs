@@ -6,11 +6,9 @@ use std::ops::Range;
 use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::{Disk, Integrity, OpenError, SimDisk, StreamId, internals::verify};
+use wal::{Disk, Integrity, OpenError, SimDisk, internals::verify};
 
 use super::{inline_config, open_sim, try_open_sim};
-
-const STREAM: StreamId = StreamId(0);
 
 /// Returns the length of a record on disk, with its header and padding.
 fn frame_len(payload_len: u64) -> u64 {
@@ -21,8 +19,7 @@ fn frame_len(payload_len: u64) -> u64 {
 /// predecessors were durable, but nothing proves it for the last one.
 fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline_config());
-    let mut log = wal.stream(STREAM);
+    let (mut log, _) = open_sim(&disk, inline_config());
     let records: Vec<Vec<u8>> = (1..=5u8).map(|n| vec![n; 30 * usize::from(n)]).collect();
     for (record, lsn) in records.iter().zip(1..) {
         log.append(record);
@@ -56,7 +53,7 @@ fn partial_last_write_is_torn_tail() {
         disk.open(&name).and_then(|f| f.write_at(cut, &tail)).unwrap();
         let (_, recovered) =
             try_open_sim(&disk, inline_config()).unwrap_or_else(|e| panic!("{cut}: {e}"));
-        let found = &recovered[0].records;
+        let found = &recovered.records;
         // The record stays intact if the cut only affects its two bytes of padding, which are zero
         // anyway.
         assert!(*found == records[..4] || *found == records, "cut at {cut}");
@@ -74,7 +71,7 @@ fn bit_flip_in_last_batch_is_torn_tail() {
         let verdict = verify(&disk).unwrap().verdict;
         assert_eq!(verdict, Integrity::TornTail { file: name.clone(), offset: start });
         let (_, recovered) = try_open_sim(&disk, inline_config()).expect("a torn tail opens");
-        assert_eq!(recovered[0].records, records[..4], "byte {offset}");
+        assert_eq!(recovered.records, records[..4], "byte {offset}");
         let report = verify(&disk).unwrap();
         assert_eq!(report.verdict, Integrity::Clean, "torn tail remains after recovery");
     }
@@ -104,9 +101,8 @@ fn bit_flip_before_last_batch_is_corruption() {
 #[test]
 fn full_disk_fails_log_without_losing_records() {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline_config());
-    disk.set_quota(Some(80 << 10));
-    let mut log = wal.stream(STREAM);
+    let (mut log, _) = open_sim(&disk, inline_config());
+    disk.set_quota(Some(60 << 10));
     let mut durable = 0;
     let error = loop {
         assert!(durable < 100, "more records are durable than the disk can hold");
@@ -118,9 +114,9 @@ fn full_disk_fails_log_without_losing_records() {
         }
     };
     assert_eq!(error.kind(), io::ErrorKind::StorageFull, "{error}");
-    drop((log, wal));
+    drop(log);
     disk.crash(3);
     disk.set_quota(None);
     let (_, recovered) = open_sim(&disk, inline_config());
-    assert!(recovered[0].last_lsn().0 >= durable && durable > 0);
+    assert!(recovered.last_lsn().0 >= durable && durable > 0);
 }

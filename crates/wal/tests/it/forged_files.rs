@@ -3,7 +3,7 @@
 use crc32c::{crc32c, crc32c_append};
 use protocol::{Log, Lsn};
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::{OpenError, SimDisk, StreamId, directory::IDENTITY_FILE};
+use wal::{OpenError, SimDisk, directory::IDENTITY_FILE};
 
 use super::{open_sim, tiny_config, try_open_sim};
 
@@ -12,9 +12,10 @@ const SEGMENT: &str = "wal-000000000002";
 
 // The offsets of fields in a segment's header, in a record's header, and in the identity.
 const PREVIOUS_SEGMENT: usize = 48;
-const FIRST_POSITION: usize = 64;
-const FIRST_NEEDED: usize = 128;
-const NEXT_LSN: usize = 136;
+const FIRST_FRAME: usize = 64;
+const FIRST_LSN: usize = 96;
+const FIRST_NEEDED: usize = 104;
+const DURABLE_MARK: usize = 112;
 const LSN: usize = 24;
 const INCARNATION: usize = 32;
 
@@ -25,13 +26,12 @@ fn set(bytes: &mut [u8], offset: usize, field: &[u8]) {
 /// Checks that a log with one record and its truncation is refused once `forge` has changed `file`.
 fn assert_refused(file: &str, forge: impl FnOnce(&mut [u8])) {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, tiny_config());
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, _) = open_sim(&disk, tiny_config());
     log.append(b"8 bytes.");
     log.submit();
     log.truncate_prefix(Lsn(2));
-    wal.flush_mark();
-    drop((log, wal));
+    log.wal().flush_mark();
+    drop(log);
     let mut bytes = wal::directory::read_file(&disk, file).unwrap();
     forge(&mut bytes);
     wal::directory::write_atomically(&disk, file, &bytes).unwrap();
@@ -57,15 +57,16 @@ fn segment_that_precedes_itself_is_refused() {
 }
 
 #[test]
-fn position_out_of_range_is_refused() {
-    assert_header_refused(&[(FIRST_POSITION, 0)]);
-    assert_header_refused(&[(FIRST_POSITION, u64::MAX)]);
+fn frame_number_out_of_range_is_refused() {
+    assert_header_refused(&[(FIRST_FRAME, 0)]);
+    assert_header_refused(&[(FIRST_FRAME, u64::MAX)]);
+    assert_header_refused(&[(DURABLE_MARK, u64::MAX)]);
 }
 
 #[test]
-fn impossible_bounds_of_a_stream_are_refused() {
-    for (first, next) in [(3, 2), (0, 1), (u64::MAX, u64::MAX)] {
-        assert_header_refused(&[(FIRST_NEEDED, first), (NEXT_LSN, next)]);
+fn impossible_lsns_in_a_header_are_refused() {
+    for (needed, first) in [(3, 1), (3, 2), (0, 1), (1, 0), (u64::MAX, u64::MAX)] {
+        assert_header_refused(&[(FIRST_NEEDED, needed), (FIRST_LSN, first)]);
     }
 }
 
@@ -80,7 +81,7 @@ fn last_incarnation_is_refused() {
 
 #[test]
 fn records_that_a_header_only_announces_take_no_memory() {
-    assert_header_refused(&[(FIRST_NEEDED, 1), (NEXT_LSN, 1 << 60)]);
+    assert_header_refused(&[(FIRST_NEEDED, 1), (FIRST_LSN, 1 << 60)]);
 }
 
 #[test]

@@ -1,17 +1,18 @@
 //! Initialization, ownership and locking of a data directory.
 
 use std::fs;
+use std::sync::Arc;
 
-use protocol::NodeId;
-use wal::RealDisk;
+use protocol::{ClusterId, Gid, NodeId};
+use wal::directory::{ClusterFile, DiskIdentity};
 use wal::{
-    Config, Disk, OpenError, SimDisk, Wal, directory::DiskIdentity, init, init_dir, verify_dir,
+    Config, Disk, FileLog, NodeStorage, OpenError, RealDisk, SimDisk, init, init_dir, verify_dir,
 };
 
 use super::{DISK, NODE, inline_config, open_dir, open_sim};
 
 fn open_error(dir: &std::path::Path) -> OpenError {
-    match Wal::open_dir(dir, NODE, Config::small()) {
+    match FileLog::open_dir(dir, NODE, Config::small()) {
         Err(error) => {
             let text = error.to_string();
             assert!(text.contains(&dir.display().to_string()), "no directory in: {text}");
@@ -24,10 +25,10 @@ fn open_error(dir: &std::path::Path) -> OpenError {
 #[test]
 fn directory_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().unwrap();
-    let (wal, _) = open_dir(dir.path(), Config::small());
+    let (log, _) = open_dir(dir.path(), Config::small());
     assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
     verify_dir(dir.path()).expect("verification needs no lock");
-    drop(wal);
+    drop(log);
     drop(open_dir(dir.path(), Config::small()));
 }
 
@@ -135,7 +136,7 @@ fn read_only_disk_rejects_writes() {
 
 #[test]
 fn new_node_does_not_adopt_files_of_an_old_one() {
-    for name in ["snap-000-00000000000000005000", "cluster"] {
+    for name in ["snap-00000000000000005000", "cluster"] {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(name), "old").unwrap();
         let error = init_dir(dir.path(), DISK, NODE, &Config::small()).unwrap_err();
@@ -145,13 +146,11 @@ fn new_node_does_not_adopt_files_of_an_old_one() {
 
 #[test]
 fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
-    let open = |disk: &SimDisk| {
-        wal::NodeStorage::open_on(std::sync::Arc::new(disk.clone()), NODE, inline_config())
-    };
+    let open = |disk: &SimDisk| NodeStorage::open_on(Arc::new(disk.clone()), NODE, inline_config());
     let [own, foreign] = [0, 1].map(|_| SimDisk::new());
     let [intact, other] = [&own, &foreign].map(|disk| {
         init(disk, wal::random_disk_id(), NODE, &inline_config()).unwrap();
-        open(disk).unwrap().cluster.save_id(protocol::ClusterId(7)).unwrap();
+        open(disk).unwrap().cluster.save_id(ClusterId(7)).unwrap();
         wal::directory::read_file(disk, "cluster").unwrap()
     });
     let open_with = |bytes: &[u8]| {
@@ -168,37 +167,35 @@ fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
 }
 
 #[test]
-fn removed_group_may_be_unlisted_and_is_discarded_if_another_remains() {
-    use protocol::{Gid, Lsn};
+fn directory_of_another_group_is_rejected() {
+    let disk = SimDisk::new();
+    init(&disk, DISK, NODE, &inline_config()).unwrap();
+    let open =
+        |group| NodeStorage::open_group(Arc::new(disk.clone()), NODE, group, inline_config());
+    drop(open(Gid(1)).unwrap());
 
-    for (removed, records_left) in [(&[2][..], [1, 0]), (&[1, 2], [1, 1])] {
-        let disk = SimDisk::new();
-        init(&disk, DISK, NODE, &inline_config()).unwrap();
-        let open = |groups: &[u32]| {
-            let disk = disk.clone();
-            let groups = groups.iter().copied().map(Gid).collect();
-            let disk = std::sync::Arc::new(disk);
-            wal::NodeStorage::open_shared_on(disk, NODE, inline_config(), &groups)
-        };
-        for storage in open(&[1, 2]).unwrap() {
-            let mut log = storage.check_log().unwrap().log;
-            log.append(b"vote");
-            log.submit();
-            wal::await_durable(&mut log, Lsn(1)).unwrap();
+    let error = open(Gid(2)).err().expect("another group").to_string();
+    assert!(error.contains("belongs to group 1, not to group 2"), "{error}");
+    assert!(open(Gid(1)).is_ok());
+}
+
+#[test]
+fn replicas_of_a_node_share_one_cluster_id() {
+    let file_with = |id: Option<u64>| {
+        let file = NodeStorage::in_memory(0).cluster;
+        if let Some(id) = id {
+            file.save_id(ClusterId(id)).unwrap();
         }
-        assert!(matches!(open(&[1]), Err(OpenError::UnlistedGroup(Gid(2)))));
-        let cluster = open(&[1, 2]).unwrap().remove(0).cluster;
-        for group in removed {
-            cluster.note_removed(Gid(*group)).unwrap();
-        }
-        open(&[1]).unwrap()[0].wal.as_ref().unwrap().flush_mark();
-        let mut found = Vec::new();
-        for storage in open(&[1, 2]).unwrap() {
-            let (_, records) = storage.recovered;
-            found.push(records.len());
-        }
-        assert_eq!(found, records_left);
-    }
+        file
+    };
+
+    let files = [None, Some(7), None].map(file_with);
+    ClusterFile::share_id(&files).unwrap();
+    assert!(files.iter().all(|file| file.id() == Some(ClusterId(7))));
+
+    let files = [None, Some(7), Some(8)].map(file_with);
+    assert!(matches!(ClusterFile::share_id(&files), Err(OpenError::WrongOwner { .. })));
+    assert_eq!(files[0].id(), None);
 }
 
 #[test]
@@ -224,11 +221,11 @@ fn segment_behind_a_symbolic_link_is_not_ignored() {
 
     let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
-    let (wal, mut log) = super::log_with_record(dir.path(), b"old");
-    wal.rotate();
+    let mut log = super::log_with_record(dir.path(), b"old");
+    log.wal().rotate();
     log.append(b"new");
     log.submit();
-    drop((log, wal));
+    drop(log);
     let mut newest = String::new();
     wal::internals::inspect_dir(dir.path(), &mut |entry| entry.file.clone_into(&mut newest))
         .unwrap();
@@ -236,6 +233,6 @@ fn segment_behind_a_symbolic_link_is_not_ignored() {
     let target = other.path().join(&newest);
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
-    let (_wal, recovered) = open_dir(dir.path(), Config::small());
-    assert_eq!(recovered[0].records, [b"old", b"new"]);
+    let (_log, recovered) = open_dir(dir.path(), Config::small());
+    assert_eq!(recovered.records, [b"old", b"new"]);
 }

@@ -10,7 +10,7 @@ use wal::await_durable;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::internals::RecordBody;
 use wal::{
-    Config, Integrity, OpenError, SimDisk, StreamId,
+    Config, Integrity, OpenError, SimDisk,
     internals::{inspect, inspect_dir},
 };
 
@@ -28,75 +28,66 @@ fn read_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 #[test]
 fn inspection_visits_all_records_and_matches_stats() {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline_config());
-    let mut small = wal.stream(StreamId(0));
-    let mut large = wal.stream(StreamId(7));
+    let (mut log, _) = open_sim(&disk, inline_config());
     for lsn in 1..=30u64 {
-        small.append(&[lsn as u8; 100]);
-        large.append(&[lsn as u8; 700]);
-        small.submit();
-        large.submit();
-        await_durable(&mut large, Lsn(lsn)).unwrap();
+        log.append(&[lsn as u8; 700]);
+        log.submit();
+        await_durable(&mut log, Lsn(lsn)).unwrap();
     }
-    small.truncate_prefix(Lsn(11));
-    large.truncate_prefix(Lsn(29));
-    wal.flush_mark();
-    let mut last = BTreeMap::new();
+    log.truncate_prefix(Lsn(11));
+    log.wal().flush_mark();
+
+    let mut last_lsn = Lsn(0);
     let mut marks = 0;
-    let mut truncations = BTreeMap::new();
-    let mut last_position = 0;
+    let mut truncations = Vec::new();
+    let mut last_frame = 0;
     let report = inspect(&disk, &mut |entry| {
-        assert!(entry.position > last_position, "records out of order");
-        last_position = entry.position;
+        assert!(entry.frame_number > last_frame, "records out of order");
+        last_frame = entry.frame_number;
         match entry.body {
-            RecordBody::Data { stream, lsn, payload } => {
+            RecordBody::Data { lsn, payload } => {
                 assert!(payload.iter().all(|byte| u64::from(*byte) == lsn.0));
-                last.insert(stream, lsn);
+                last_lsn = lsn;
             }
-            RecordBody::Truncate { stream, first_needed } => {
-                truncations.insert(stream, first_needed);
-            }
+            RecordBody::Truncate { first_needed } => truncations.push(first_needed),
             RecordBody::Mark => marks += 1,
         }
     })
     .unwrap();
+
     assert_eq!(report.verdict, Integrity::Clean);
-    assert_eq!(last, BTreeMap::from([(StreamId(0), Lsn(30)), (StreamId(7), Lsn(30))]));
-    assert_eq!(truncations, BTreeMap::from([(StreamId(0), Lsn(11)), (StreamId(7), Lsn(29))]));
+    assert_eq!(last_lsn, Lsn(30));
+    assert_eq!(truncations, [Lsn(11)]);
     assert!(marks > 0);
-    let live: Vec<_> = report.streams.iter().map(|s| (s.stream, s.live_bytes)).collect();
-    assert_eq!(live, [(StreamId(0), 20 * 100), (StreamId(7), 2 * 700)]);
-    assert_eq!(report.live_bytes(), wal.stats().live_bytes);
-    assert_eq!(report.segments as u64, wal.stats().segments);
-    // The final mark record covers all earlier records, but not itself.
-    assert_eq!((report.position, report.durable_mark), (last_position, last_position - 1));
+    assert_eq!((report.first_lsn, report.records, report.live_bytes), (Lsn(11), 20, 20 * 700));
+    assert_eq!(report.segments as u64, log.wal().stats().segments);
+    // The final mark record covers all earlier batches, but not itself and the truncation beside it.
+    assert_eq!((report.last_frame, report.durable_mark), (last_frame, last_frame - 2));
 }
 
-/// Inspects repeatedly while three streams fill and recycle small segments at full speed.
+/// Inspects repeatedly while the log fills and recycles small segments at full speed.
 #[test]
 fn concurrent_writes_are_never_reported_as_corruption() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { segment_bytes: 256 << 10, max_segments: 4, ..Config::default() };
-    let (wal, _) = open_dir(dir.path(), config);
+    let config = Config { segment_bytes: 256 << 10, ..Config::default() };
+    let (mut log, _) = open_dir(dir.path(), config);
+    let wal = Arc::clone(log.wal());
     let (inspections, torn, visited) = std::thread::scope(|scope| {
-        // The writers stop when this is dropped, which a failed assertion does too.
+        // The writer stops when this is dropped, which a failed assertion does too.
         let running = Arc::new(());
-        for id in 0..3 {
-            let mut log = wal.stream(StreamId(id));
-            let running = Arc::downgrade(&running);
-            scope.spawn(move || {
-                let mut lsn = 0;
-                while running.strong_count() > 0 {
-                    for _ in 0..16 {
-                        lsn += 1;
-                        log.append(&vec![lsn as u8; 40 + (lsn % 7 * 300) as usize]);
-                    }
-                    log.submit();
-                    await_durable(&mut log, Lsn(lsn)).unwrap();
-                    log.truncate_prefix(Lsn(lsn.saturating_sub(40).max(1)));
+        let still_running = Arc::downgrade(&running);
+        scope.spawn(move || {
+            let mut lsn = 0;
+            while still_running.strong_count() > 0 {
+                for _ in 0..48 {
+                    lsn += 1;
+                    log.append(&vec![lsn as u8; 40 + (lsn % 7 * 300) as usize]);
                 }
-            });
-        }
+                log.submit();
+                await_durable(&mut log, Lsn(lsn)).unwrap();
+                log.truncate_prefix(Lsn(lsn.saturating_sub(120).max(1)));
+            }
+        });
         let mut torn = 0u64;
         let mut visited = 0u64;
         let mut inspections = 0u64;
@@ -105,8 +96,8 @@ fn concurrent_writes_are_never_reported_as_corruption() {
         while inspections < target {
             let mut last = 0;
             let result = inspect_dir(dir.path(), &mut |entry| {
-                assert!(entry.position > last, "record visited twice");
-                last = entry.position;
+                assert!(entry.frame_number > last, "record visited twice");
+                last = entry.frame_number;
                 visited += 1;
             });
             inspections += 1;
@@ -134,9 +125,9 @@ fn concurrent_writes_are_never_reported_as_corruption() {
 #[test]
 fn inspection_takes_no_lock_and_modifies_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (wal, log) = log_with_record(dir.path(), b"record");
+    let log = log_with_record(dir.path(), b"record");
     inspect_dir(dir.path(), &mut |_| ()).expect("inspect an open log");
-    drop((log, wal));
+    drop(log);
     let before = read_files(dir.path());
     let report = inspect_dir(dir.path(), &mut |_| ()).unwrap();
     assert_eq!(report.verdict, Integrity::Clean);
@@ -149,20 +140,20 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
 #[test]
 fn inspection_visits_records_up_to_corruption() {
     let dir = tempfile::tempdir().unwrap();
-    let (wal, _) = open_dir(dir.path(), Config::small());
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, _) = open_dir(dir.path(), Config::small());
     for lsn in 1..=9u64 {
         log.append(&[lsn as u8; 64]);
         log.submit();
         await_durable(&mut log, Lsn(lsn)).unwrap();
     }
-    drop((log, wal));
+    drop(log);
     let newest = fs::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| {
             let bytes = fs::read(path).unwrap();
-            bytes.len() > 9000 && bytes[SEGMENT_HEADER_LEN..9000].iter().any(|byte| *byte != 0)
+            let records = bytes.get(SEGMENT_HEADER_LEN..).unwrap_or_default();
+            records.iter().any(|byte| *byte != 0)
         })
         .max()
         .expect("a segment with records");
@@ -178,9 +169,5 @@ fn inspection_visits_records_up_to_corruption() {
     })
     .unwrap();
     let Integrity::Corrupt(corruption) = report.verdict else { panic!("{:?}", report.verdict) };
-    assert_eq!(
-        corruption.record.map(|(_, lsn)| lsn),
-        Some(visited.len() as u64 + 1),
-        "{corruption}"
-    );
+    assert_eq!(corruption.lsn, Some(Lsn(visited.len() as u64 + 1)), "{corruption}");
 }

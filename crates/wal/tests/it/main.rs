@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protocol::{Log, Lsn, NodeId};
-use wal::{Config, Disk, OpenError, RecoveredStream, SimDisk, Wal, directory::DiskIdentity, init};
+use wal::{Config, Disk, FileLog, OpenError, Recovered, SimDisk, directory::DiskIdentity, init};
 
 // Helpers, without tests
 mod sample_logs;
@@ -43,33 +43,32 @@ const DISK: protocol::DiskId = protocol::DiskId(0xC1);
 const NODE: NodeId = NodeId(1);
 
 /// Opens the log in `dir`, initializing it if necessary.
-fn open_dir(dir: &Path, config: Config) -> (Wal, Vec<RecoveredStream>) {
+fn open_dir(dir: &Path, config: Config) -> (FileLog, Recovered) {
     match wal::init_dir(dir, DISK, NODE, &config) {
         Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
         Err(error) => panic!("{error}"),
     }
-    Wal::open_dir(dir, NODE, config).unwrap_or_else(|error| panic!("{error}"))
+    FileLog::open_dir(dir, NODE, config).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Creates a log with one durable record in `dir`.
-fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
-    let (wal, _) = open_dir(dir, Config::small());
-    let mut log = wal.stream(wal::StreamId(0));
+fn log_with_record(dir: &Path, record: &[u8]) -> FileLog {
+    let (mut log, _) = open_dir(dir, Config::small());
     log.append(record);
     log.submit();
     wal::await_durable(&mut log, Lsn(1)).unwrap();
-    (wal, log)
+    log
 }
 
 /// Opens the log on an initialized simulated disk.
-fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(Wal, Vec<RecoveredStream>), OpenError> {
+fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(FileLog, Recovered), OpenError> {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let identity = DiskIdentity::open(&*shared, NODE)?;
-    Wal::open(shared, &identity, config)
+    FileLog::open(shared, &identity, config)
 }
 
 /// Opens the log on a simulated disk, initializing it if necessary.
-fn open_sim(disk: &SimDisk, config: Config) -> (Wal, Vec<RecoveredStream>) {
+fn open_sim(disk: &SimDisk, config: Config) -> (FileLog, Recovered) {
     match init(disk, DISK, NODE, &config) {
         Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
         Err(error) => panic!("{error}"),
@@ -79,12 +78,12 @@ fn open_sim(disk: &SimDisk, config: Config) -> (Wal, Vec<RecoveredStream>) {
 
 /// Returns a deterministic configuration with small segments and no threads.
 fn inline_config() -> Config {
-    Config { segment_bytes: 16 << 10, max_segments: 3, inline: true, ..Config::default() }
+    Config { segment_bytes: 12 << 10, inline: true, ..Config::default() }
 }
 
 /// Returns a configuration in which a few records fill a segment.
 fn tiny_config() -> Config {
-    Config { segment_bytes: 12 << 10, ..inline_config() }
+    Config { segment_bytes: 8 << 10, ..inline_config() }
 }
 
 // The example

@@ -2,7 +2,7 @@
 //!
 //! - `append PAYLOAD...` writes and syncs the records as one batch.
 //! - `flush_mark` writes a record that proves all earlier ones durable, as an idle log would.
-//! - `flip_bit POSITION` corrupts the payload of a record.
+//! - `flip_bit FRAME` corrupts the payload of a record.
 //! - `restart` simulates power loss and reopens the log.
 //! - `dump` lists the valid records.
 
@@ -13,7 +13,7 @@ use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::format::RECORD_HEADER_LEN;
 use wal::internals::{InspectedRecord, RecordBody};
-use wal::{OpenError, SimDisk, StreamId, Wal, internals::inspect};
+use wal::{FileLog, OpenError, SimDisk, internals::inspect};
 
 use super::{inline_config, open_sim, try_open_sim};
 
@@ -21,23 +21,22 @@ type ScriptResult = Result<String, Box<dyn Error>>;
 
 struct Harness {
     disk: SimDisk,
-    wal: Wal,
+    log: FileLog,
 }
 
 impl Harness {
-    fn append(&self, command: &Command) -> ScriptResult {
-        let mut log = self.wal.stream(StreamId(0));
+    fn append(&mut self, command: &Command) -> ScriptResult {
         let mut args = command.consume_args();
         while let Some(payload) = args.next_pos() {
-            log.append(payload.as_bytes());
+            self.log.append(payload.as_bytes());
         }
-        log.submit();
-        Ok(format!("durable up to LSN {}", await_durable(&mut log, Lsn(1))?.0))
+        self.log.submit();
+        Ok(format!("durable up to LSN {}", await_durable(&mut self.log, Lsn(1))?.0))
     }
 
-    fn flip_bit(&self, position: u64) -> ScriptResult {
+    fn flip_bit(&self, frame_number: u64) -> ScriptResult {
         inspect(&self.disk, &mut |entry| {
-            if entry.position == position {
+            if entry.frame_number == frame_number {
                 self.disk.flip_bits(entry.file, entry.offset + RECORD_HEADER_LEN as u64, 1);
             }
         })?;
@@ -47,14 +46,15 @@ impl Harness {
     fn restart(&mut self) -> ScriptResult {
         self.disk.crash(0);
         match try_open_sim(&self.disk, inline_config()) {
-            Ok((wal, recovered)) => {
-                self.wal = wal;
-                let payloads = recovered[0].records.join(&b' ');
+            Ok((log, recovered)) => {
+                self.log = log;
+                let payloads = recovered.records.join(&b' ');
                 Ok(format!("recovered {}", payloads.escape_ascii()))
             }
-            Err(OpenError::Corrupt { corruption, .. }) => {
-                Ok(format!("corruption at position {}: {}", corruption.position, corruption.reason))
-            }
+            Err(OpenError::Corrupt { corruption, .. }) => Ok(format!(
+                "corruption at frame {}: {}",
+                corruption.frame_number, corruption.reason
+            )),
             Err(error) => Err(error.into()),
         }
     }
@@ -67,12 +67,12 @@ impl Harness {
 }
 
 fn describe(entry: &InspectedRecord<'_>) -> String {
-    let InspectedRecord { file, offset, position, durable_mark, body } = entry;
+    let InspectedRecord { file, offset, frame_number, durable_mark, body } = entry;
     let body = match body {
         RecordBody::Data { payload, .. } => payload.escape_ascii().to_string(),
         other => format!("({other:?})"),
     };
-    format!("{file} byte {offset}: position={position} durable_mark={durable_mark} {body}")
+    format!("{file} byte {offset}: frame={frame_number} durable_mark={durable_mark} {body}")
 }
 
 impl Runner for Harness {
@@ -82,10 +82,10 @@ impl Runner for Harness {
         match (&*command.name, command.consume_args().next_pos()) {
             ("append", Some(_)) => self.append(command),
             ("flush_mark", None) => {
-                self.wal.flush_mark();
+                self.log.wal().flush_mark();
                 Ok(String::new())
             }
-            ("flip_bit", Some(position)) => self.flip_bit(position.parse()?),
+            ("flip_bit", Some(frame_number)) => self.flip_bit(frame_number.parse()?),
             ("restart", None) => self.restart(),
             ("dump", None) => self.dump(),
             (name, _) => Err(format!("invalid command {name}").into()),
@@ -97,7 +97,7 @@ impl Runner for Harness {
 fn golden_scripts_match_recorded_output() {
     simulator::run_scripts("tests/scripts", || {
         let disk = SimDisk::new();
-        let (wal, _) = open_sim(&disk, inline_config());
-        Harness { disk, wal }
+        let (log, _) = open_sim(&disk, inline_config());
+        Harness { disk, log }
     });
 }

@@ -3,7 +3,7 @@
 use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::internals::{DiskFault, DiskOp, FaultKind};
-use wal::{Config, Disk, FileLog, SimDisk, StreamId};
+use wal::{Config, Disk, FileLog, SimDisk, space::Space};
 
 use super::{inline_config, open_sim};
 
@@ -17,11 +17,10 @@ fn write(log: &mut FileLog, lsn: u64) {
 fn briefly_full_disk_does_not_fail_log_later() {
     for inline in [true, false] {
         let disk = SimDisk::new();
-        let (wal, _) = open_sim(&disk, Config { inline, ..inline_config() });
+        let (mut log, _) = open_sim(&disk, Config { inline, ..inline_config() });
         let op = Some(DiskOp::Create);
         let kind = FaultKind::Enospc;
         disk.inject_fault(DiskFault { op, after: 0, kind, is_permanent: false });
-        let mut log = wal.stream(StreamId(0));
         for lsn in 1..=40 {
             write(&mut log, lsn);
         }
@@ -49,8 +48,7 @@ fn segments_double_up_to_their_full_size_but_not_by_restarts() {
         drop(open_sim(&disk, config));
         assert_eq!(sizes_kib(), [256, 256]);
     }
-    let (wal, _) = open_sim(&disk, config);
-    let mut log = wal.stream(StreamId(0));
+    let (mut log, _) = open_sim(&disk, config);
     for _ in 0..150 {
         log.append(&[7; 10_000]);
     }
@@ -81,38 +79,49 @@ fn restart_needs_no_free_space() {
         disk.set_quota(Some(0));
         disk.set_quota(Some(disk.usage().unwrap().files.iter().map(|(_, len)| len).sum()));
         for lsn in 1..=20 {
-            let (wal, _) = open_sim(&disk, config);
-            write(&mut wal.stream(StreamId(0)), lsn);
-            assert_eq!(wal.stats().live_bytes, 900 * lsn);
+            let (mut log, recovered) = open_sim(&disk, config);
+            assert_eq!(recovered.records.len() as u64, lsn - 1);
+            write(&mut log, lsn);
         }
     }
 }
 
 #[test]
+fn logs_on_one_disk_count_all_their_reserves_and_snapshots() {
+    let first = Space { available_bytes: 1000, snapshot_bytes: 10, reserve_bytes: 100 };
+    let second = Space { available_bytes: 900, snapshot_bytes: 20, reserve_bytes: 200 };
+    assert_eq!(Space::of_shared_disk(&[first]), first);
+    assert_eq!(
+        Space::of_shared_disk(&[first, second]),
+        Space { available_bytes: 800, snapshot_bytes: 30, reserve_bytes: 300 }
+    );
+}
+
+#[test]
 fn reserve_suffices_to_restart_write_and_reclaim() {
-    let config = Config { inline: true, max_segments: 16, ..Config::small() };
+    let config = Config { inline: true, ..Config::small() };
     for quota_kib in (300..364).step_by(16) {
         let disk = SimDisk::new();
         disk.set_quota(Some(quota_kib << 10));
-        let (wal, _) = open_sim(&disk, config);
-        // An idle stream pins the oldest segment, so only compaction can free that segment.
-        write(&mut wal.stream(StreamId(1)), 1);
-        let mut log = wal.stream(StreamId(0));
+        let (mut log, _) = open_sim(&disk, config);
         let mut lsn = 0;
-        while wal.space().available_bytes > 0 {
+        while log.wal().space().available_bytes > 0 {
             lsn += 1;
             assert!(lsn < 500, "more records are durable than the disk can hold");
             write(&mut log, lsn);
         }
         assert!(lsn > 130, "only {lsn} records fit");
-        drop((log, wal));
-        let (wal, _) = open_sim(&disk, config);
-        let mut log = wal.stream(StreamId(0));
+        drop(log);
+        let (mut log, _) = open_sim(&disk, config);
         for lsn in lsn + 1..lsn + 10 {
             write(&mut log, lsn);
         }
         log.truncate_prefix(Lsn(lsn));
-        wal.flush_mark();
-        assert!(wal.space().available_bytes > config.segment_bytes, "{:?}", wal.space());
+        log.wal().flush_mark();
+        assert!(
+            log.wal().space().available_bytes > config.segment_bytes,
+            "{:?}",
+            log.wal().space()
+        );
     }
 }

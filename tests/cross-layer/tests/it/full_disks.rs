@@ -33,10 +33,9 @@ fn builder(network: &Arc<dyn Network>, me: NodeId, members: &[u16]) -> Builder {
 }
 
 fn open(disk: &SimDisk, me: NodeId, gid: Gid, quota_bytes: u64) -> NodeStorage {
-    let opened =
-        NodeStorage::open_shared_on(Arc::new(disk.clone()), me, log_config(), &[gid].into());
+    let opened = NodeStorage::open_group(Arc::new(disk.clone()), me, gid, log_config());
     let snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
-    NodeStorage { quota_bytes, snapshot_executor, ..opened.unwrap().remove(0) }
+    NodeStorage { quota_bytes, snapshot_executor, ..opened.unwrap() }
 }
 
 async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<MultiPaxos>>, Client) {

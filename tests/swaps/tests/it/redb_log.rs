@@ -1,6 +1,6 @@
 //! The log on redb: its conformance, and the storage of a node that uses it.
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{io, sync::Arc};
 
 use layer_suites::Parts;
 use protocol::{Gid, Log, Lsn, NodeId, Rng};
@@ -18,16 +18,12 @@ fn conforms() {
 fn conforms_on_real_disk() {
     check_log_on(|dir: &Directory| {
         let disk = RealDisk::open(dir.path()).map_err(io::Error::other)?;
-        RedbLog::open(Arc::new(disk), Gid::NONE)
+        RedbLog::open(Arc::new(disk))
     });
 }
 
-fn open_storage(
-    disk: Arc<dyn Disk>,
-    node: NodeId,
-    groups: &BTreeSet<Gid>,
-) -> Result<Vec<NodeStorage>, OpenError> {
-    NodeStorage::open_custom(disk, node, groups, RedbLog::open)
+fn open_storage(disk: Arc<dyn Disk>, node: NodeId, group: Gid) -> Result<NodeStorage, OpenError> {
+    NodeStorage::open_custom(disk, node, group, RedbLog::open)
 }
 
 #[test]
@@ -37,13 +33,13 @@ fn carries_the_stores() {
 
 #[test]
 fn node_starts_after_a_power_cut_at_any_point_of_its_first_start() {
-    let open = |disk: &SimDisk| open_storage(Arc::new(disk.clone()), NodeId(1), &[Gid(1)].into());
+    let open = |disk: &SimDisk| open_storage(Arc::new(disk.clone()), NodeId(1), Gid(1));
     let disk = SimDisk::new();
     disk.start_trace();
-    let _storages = open(&disk).unwrap();
+    let _storage = open(&disk).unwrap();
     disk.take_trace().unwrap().for_each_crash_image(0, 4, &mut Rng::new(0), |point, image| {
-        let storages = open(image).unwrap_or_else(|error| panic!("at change {point}: {error}"));
-        assert_eq!(storages[0].recovered, (Lsn(1), Vec::new()));
+        let storage = open(image).unwrap_or_else(|error| panic!("at change {point}: {error}"));
+        assert_eq!(storage.recovered, (Lsn(1), Vec::new()));
     });
 }
 
@@ -51,7 +47,7 @@ fn node_starts_after_a_power_cut_at_any_point_of_its_first_start() {
 #[test]
 fn space_of_truncated_records_is_reused() {
     let disk = SimDisk::new();
-    let open = |disk: SimDisk| RedbLog::open(Arc::new(disk), Gid(1)).unwrap();
+    let open = |disk: SimDisk| RedbLog::open(Arc::new(disk)).unwrap();
     let mut log = open(disk.clone()).log;
     let mut last = 0;
     for round in 0..10 {
@@ -70,6 +66,6 @@ fn space_of_truncated_records_is_reused() {
             (last, Some(&vec![round]))
         );
     }
-    let size = disk.open("log-1.redb").unwrap().size().unwrap();
+    let size = disk.open("log.redb").unwrap().size().unwrap();
     assert!(size < 10_000_000, "{size} bytes after 20 MB of records");
 }

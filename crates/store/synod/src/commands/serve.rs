@@ -24,6 +24,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, parse_size},
     gateway::{self, MonitorFlags},
+    group_dirs::GroupDirs,
     memory::MemoryFlag,
     monitor, security,
     service::Service,
@@ -118,9 +119,9 @@ pub(crate) struct ReplicaFlags {
 pub(crate) struct ShardFlags {
     #[command(flatten)]
     replica: ReplicaFlags,
-    /// Host a replica of each of these groups: 1,2. They share the node's log.
+    /// Host a replica of each of these groups: 1,2. Each gets a subdirectory of --data.
     #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::wal::storage::MAX_GROUP.0.into()))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     groups: Vec<u32>,
     /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_MASTER")]
@@ -182,6 +183,7 @@ pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
         Layer::Lockmgr(flags) => run_locks(flags, format).await,
         Layer::Gateway(flags) => gateway::serve(flags, format).await,
     };
+
     // The libraries advise what a program can do with them.
     result.map_err(|CliError { exit, message }| {
         let advice = "go on without the node (only `synod start` replaces one)";
@@ -217,15 +219,16 @@ fn identity_error(error: &IdentityError, service: Service) -> CliError {
 struct Role {
     id: NodeId,
     service: Service,
+    /// The groups of a sharded store that the node hosts. Empty for the other services, whose only
+    /// replica has the data directory to itself.
     groups: BTreeSet<Gid>,
     quota_bytes: u64,
 }
 
 impl Role {
-    /// Returns the role of a node that has one log stream.
+    /// Returns the role of a node that has no `--groups` and no `--quota`.
     fn single(id: NodeId, service: Service) -> Self {
-        let quota_bytes = wal::space::DEFAULT_QUOTA_BYTES;
-        Self { id, service, groups: [Gid::NONE].into(), quota_bytes }
+        Self { id, service, groups: BTreeSet::new(), quota_bytes: wal::space::DEFAULT_QUOTA_BYTES }
     }
 
     fn monitor(&self, addr: Addr, data: PathBuf) -> impl Monitor + use<> {
@@ -239,7 +242,8 @@ impl Role {
             _ => Hosted::Groups(Vec::new()),
         };
         let node = LocalNode { addr, hosted, data, quota_bytes: self.quota_bytes };
-        monitor::of_layer(node, (self.service == Service::Pbservice).then_some(self.id))
+        let pb_server = if self.service == Service::Pbservice { Some(self.id) } else { None };
+        monitor::of_layer(node, pb_server)
     }
 }
 
@@ -247,6 +251,9 @@ impl Role {
 struct StartingNode<'a> {
     flags: &'a NodeFlags,
     role: Role,
+    /// The subdirectories of a node with `--groups`. They come before `dir`, so that a failed start
+    /// removes the new ones first.
+    group_dirs: Option<GroupDirs>,
     dir: DataDir,
 }
 
@@ -254,48 +261,88 @@ impl StartingNode<'_> {
     /// Claims the directory, and runs the server.
     async fn run(mut self, server: RunningNode, format: Format) -> Result<(), CliError> {
         // The server's tasks have not run yet, because the runtime has only this thread.
-        if let Err(error) = self.role.service.claim(&self.dir.path) {
+        if let Err(error) = self.claim() {
             let _ = server.stop().await;
             return Err(error);
         }
-        self.dir.keep();
         self.flags.serve(&self.role, server, format).await
+    }
+
+    /// Notes the node's groups and its service in the directory, and keeps what the start has created.
+    fn claim(&mut self) -> Result<(), CliError> {
+        if let Some(group_dirs) = &mut self.group_dirs {
+            group_dirs.keep(&self.dir)?;
+        }
+        self.role.service.claim(&self.dir.path)?;
+        self.dir.keep();
+        Ok(())
     }
 }
 
 impl NodeFlags {
-    /// Opens the storage of each group. Creates the directory first if `--bootstrap` is set.
+    /// Opens the storage of a node without `--groups`. Creates it first if `--bootstrap` is set.
     async fn open(
         &self,
         role: Role,
         listen: &Addr,
-    ) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
-        let id = role.id;
-        let missing = || CliError::usage("--data is missing: pass the node's data directory");
-        let data = self.data.as_deref().ok_or_else(missing)?;
-        security::check_listen(listen)?;
-        role.service.check_may_use(data)?;
-        let mut dir = if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }?;
+    ) -> Result<(StartingNode<'_>, NodeStorage), CliError> {
+        let mut dir = self.lock_dir(role.service, listen)?;
+
         // A wrong directory is reported below, in preference to a busy port.
         let is_right_dir = if self.bootstrap {
             dir.is_empty()
         } else {
-            wal::directory::DiskIdentity::peek(&*dir.disk)?.node == id
+            wal::directory::DiskIdentity::peek(&*dir.disk)?.node == role.id
         };
         if is_right_dir {
-            // The port is closed again: during a long recovery, clients should try another node.
-            drop(security::network().listen(listen).await.map_err(wal::OpenError::listen(listen))?);
-            drop(self.monitor.bind()?);
+            self.check_ports(listen).await?;
         }
+
         if self.bootstrap {
-            dir.init(id)?;
+            dir.init(role.id)?;
         }
-        let config = wal::Config::default();
-        let mut storages = NodeStorage::open_shared_on(dir.disk.clone(), id, config, &role.groups)?;
+        let mut storage = NodeStorage::open_on(dir.disk.clone(), role.id, wal::Config::default())?;
+        storage.quota_bytes = role.quota_bytes;
+        Ok((StartingNode { flags: self, role, group_dirs: None, dir }, storage))
+    }
+
+    /// Opens the storage of each of the role's groups, and creates it for a new group.
+    async fn open_groups(
+        &self,
+        role: Role,
+        listen: &Addr,
+    ) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
+        let dir = self.lock_dir(role.service, listen)?;
+        let mut group_dirs = if self.bootstrap {
+            GroupDirs::of_new_node(&dir, role.id)?
+        } else {
+            GroupDirs::of_existing_node(&dir, role.id, &role.groups)?
+        };
+        self.check_ports(listen).await?;
+
+        let mut storages = group_dirs.open(&dir, &role.groups)?;
         for storage in &mut storages {
             storage.quota_bytes = role.quota_bytes;
         }
-        Ok((StartingNode { flags: self, role, dir }, storages))
+        Ok((StartingNode { flags: self, role, group_dirs: Some(group_dirs), dir }, storages))
+    }
+
+    /// Checks the flags, and locks the data directory. Creates it first if `--bootstrap` is set.
+    fn lock_dir(&self, service: Service, listen: &Addr) -> Result<DataDir, CliError> {
+        let Some(data) = &self.data else {
+            return Err(CliError::usage("--data is missing: pass the node's data directory"));
+        };
+        security::check_listen(listen)?;
+        service.check_may_use(data)?;
+        if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }
+    }
+
+    /// Fails if one of the node's ports is in use. The ports are closed again: during a long
+    /// recovery, clients should try another node.
+    async fn check_ports(&self, listen: &Addr) -> Result<(), CliError> {
+        security::network().listen(listen).await.map_err(wal::OpenError::listen(listen))?;
+        self.monitor.bind()?;
+        Ok(())
     }
 
     /// Runs a primary/backup server that needs no directory, until it fails or receives a signal.
@@ -317,10 +364,10 @@ impl NodeFlags {
     ) -> Result<(), CliError> {
         let signals = Signals::install(Some(role.id.0))?;
         let addr = gateway::local_addr(server.addr.as_str());
-        let data = self.data.clone();
-        let monitor = role.monitor(addr, data.unwrap_or_default());
+        let monitor = role.monitor(addr, self.data.clone().unwrap_or_default());
         let _gateway = self.monitor.bind()?.start(None, monitor)?;
         signals.announce(server.addr.as_str(), format)?;
+
         let result = tokio::select! {
             result = server.wait() => result.inspect(|()| eprintln!("{}", wal::OpenError::Removed)),
             () = signals.wait() => server.shutdown().await,
@@ -328,20 +375,25 @@ impl NodeFlags {
         result.map_err(|error| self.explain_failure(role, &error))
     }
 
+    /// Converts the error with which a running server has stopped, and adds the next step.
     fn explain_failure(&self, role: &Role, error: &io::Error) -> CliError {
-        let id = role.id.0;
-        if error.get_ref().is_some_and(|error| error.is::<pbservice::server::Superseded>()) {
-            let message =
-                format!("a newer server with --id {id} has replaced this one: use unique ids");
-            return CliError::new(Exit::Environment, message);
+        if let Some(cause) = error.get_ref() {
+            if cause.is::<pbservice::server::Superseded>() {
+                let id = role.id.0;
+                let message =
+                    format!("a newer server with --id {id} has replaced this one: use unique ids");
+                return CliError::new(Exit::Environment, message);
+            }
+            if cause.is::<UndecodableCommand>() {
+                return CliError::new(Exit::Environment, error);
+            }
+            if let Some(refusal) = cause.downcast_ref::<IdentityError>() {
+                return identity_error(refusal, role.service);
+            }
         }
-        if error.get_ref().is_some_and(|error| error.is::<UndecodableCommand>()) {
-            return CliError::new(Exit::Environment, error);
-        }
+
+        // Any other error is one of the disk.
         let data = self.data.clone().unwrap_or_default();
-        if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
-            return identity_error(error, role.service);
-        }
         let hint = if crate::error::is_disk_full(error.kind()) {
             "nothing acknowledged is lost; make space and start the node again"
         } else {
@@ -354,6 +406,7 @@ impl NodeFlags {
 }
 
 impl ReplicaFlags {
+    /// Checks the members, and returns the consensus engine of a replica of `service`.
     fn engine(&self, service: Service) -> Result<MultiPaxos, CliError> {
         let id = self.id;
         let Some(own) = self.peers.0.get(&NodeId(id)) else {
@@ -366,14 +419,17 @@ impl ReplicaFlags {
                 "add --listen 0.0.0.0:PORT",
             )?;
         }
+
         let founders: Vec<_> = self.peers.0.keys().copied().collect();
         paxos::Config::new(NodeId(id), founders.clone()).validate().map_err(CliError::usage)?;
+
         // Only nodes with the same origin found a group, so this keeps different services apart.
         let origin = format!("synod serve {service}");
         Ok(MultiPaxos::new(NodeId(id), &founders).origin(origin).leader_lease(self.leader_lease))
     }
 
-    /// Opens the storage of each of `groups`, and returns the options of the node's server.
+    /// Opens the node's storage, and returns the options of its server. `groups` is empty unless the
+    /// service is a sharded store.
     async fn open(
         &self,
         service: Service,
@@ -383,26 +439,36 @@ impl ReplicaFlags {
         let id = NodeId(self.id);
         let engine = self.engine(service)?.tuning(paxos::Tuning::for_memory((memory.bytes)()));
         let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
+
         let role = Role { id, service, groups, quota_bytes: self.quota };
-        let (node, storages) = self.node.open(role, listen).await?;
-        let builder = Server::builder(id, self.peers.clone())
+        let (node, storages) = if role.groups.is_empty() {
+            let (node, storage) = self.node.open(role, listen).await?;
+            (node, vec![storage])
+        } else {
+            self.node.open_groups(role, listen).await?
+        };
+
+        let mut builder = Server::builder(id, self.peers.clone())
             .consensus(move |_, _| engine.clone())
             .snapshot_bytes(self.snapshot_size)
             .memory(memory)
             .network(security::network())
             .listen(listen.clone());
-        Ok((node, storages.into_iter().fold(builder, Builder::storage)))
+        for storage in storages {
+            builder = builder.storage(storage);
+        }
+        Ok((node, builder))
     }
 }
 
 async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, builder) = flags.open(Service::Kvpaxos, [Gid::NONE].into()).await?;
+    let (node, builder) = flags.open(Service::Kvpaxos, BTreeSet::new()).await?;
     let server = builder.start(kvpaxos::Store::default()).await?;
     node.run(server.into_node().with_handle(()), format).await
 }
 
 async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, builder) = flags.open(Service::Shardmaster, [Gid::NONE].into()).await?;
+    let (node, builder) = flags.open(Service::Shardmaster, BTreeSet::new()).await?;
     let initial_state =
         shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
     node.run(shardmaster::server::open(builder, initial_state).await?, format).await
@@ -410,15 +476,19 @@ async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError
 
 async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result<(), CliError> {
     let ShardFlags { replica, groups, master } = flags;
-    if let (None, Some(own)) = (&replica.listen, replica.peers.0.get(&NodeId(replica.id))) {
+    if replica.listen.is_none()
+        && let Some(own) = replica.peers.0.get(&NodeId(replica.id))
+    {
         security::check_reachable(
             own,
             &master.0.values().collect::<Vec<_>>(),
             "add --listen 0.0.0.0:PORT",
         )?;
     }
+
     let groups = groups.iter().copied().map(Gid).collect();
     let (node, builder) = replica.open(layer, groups).await?;
+
     // A replica must not join those of another layer, whose commands it could not apply.
     let peer_service = match layer {
         Service::Shardkv => "shardkv-replica",
@@ -436,7 +506,7 @@ async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result
 
 async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
     let LocksFlags { replica, policy } = flags;
-    let (node, builder) = replica.open(Service::Lockmgr, [Gid::NONE].into()).await?;
+    let (node, builder) = replica.open(Service::Lockmgr, BTreeSet::new()).await?;
     let server = lockmgr::server::open(builder, *policy).await?;
     node.run(server.with_handle(()), format).await
 }
@@ -444,33 +514,41 @@ async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
 async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
     let me = SERVICE_NODE;
     let addr = flags.listen.0.clone();
-    let (node, mut storages) =
-        flags.node.open(Role::single(me, Service::Viewservice), &addr).await?;
-    let storage = storages.remove(0);
+    let (node, storage) = flags.node.open(Role::single(me, Service::Viewservice), &addr).await?;
     let options =
         viewservice::server::NodeOptions { network: security::network(), me, addr, storage };
     let server = viewservice::server::open(options).await?;
     node.run(server.with_handle(()), format).await
 }
 
+impl PbFlags {
+    /// Fails unless the peers can reach the address that the server advertises.
+    fn check_advertised(&self) -> Result<(), CliError> {
+        let advertised = self.advertise.as_ref().unwrap_or(&self.listen).0.as_str();
+        if let Ok(addr) = advertised.parse::<SocketAddr>()
+            && addr.ip().to_canonical().is_unspecified()
+        {
+            return Err(CliError::usage(format!(
+                "peers cannot reach {advertised}: set --advertise"
+            )));
+        }
+        if self.advertise.is_none() {
+            let hint = "set --listen and --advertise";
+            security::check_reachable(&self.listen.0, &[&self.view.0], hint)?;
+        }
+        Ok(())
+    }
+}
+
 async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
     let id = NodeId(flags.id);
     let node = &flags.node;
-    let advertised = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
-    if advertised.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified()) {
-        return Err(CliError::usage(format!("peers cannot reach {advertised}: set --advertise")));
-    }
-    if flags.advertise.is_none() {
-        security::check_reachable(
-            &flags.listen.0,
-            &[&flags.view.0],
-            "set --listen and --advertise",
-        )?;
-    }
+    flags.check_advertised()?;
+
     let (durable, storage) = if flags.durable {
         let role = Role::single(id, Service::Pbservice);
-        let (durable, mut storages) = node.open(role, &flags.listen.0).await?;
-        (Some(durable), storages.remove(0))
+        let (durable, storage) = node.open(role, &flags.listen.0).await?;
+        (Some(durable), storage)
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
     } else {
@@ -479,12 +557,16 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
         let seed = u64::from(std::process::id()) << 16 | u64::from(id.0);
         (None, NodeStorage::in_memory(seed))
     };
+
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
-    let addr = flags.listen.0.clone();
-    let view_addr = flags.view.0.clone();
-    let options =
-        pbservice::server::NodeOptions { network: security::network(), addr, view_addr, storage };
+    let options = pbservice::server::NodeOptions {
+        network: security::network(),
+        addr: flags.listen.0.clone(),
+        view_addr: flags.view.0.clone(),
+        storage,
+    };
     let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
+
     let report = report_role_changes(flags, server.handle.clone());
     let run = async {
         match durable {
@@ -504,19 +586,19 @@ async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallib
     let connections = Connections::new(security::network(), flags.view.0.clone(), seed);
     let start = Instant::now();
     let mut last_text = String::new();
+
     loop {
         sleep(REPORT_INTERVAL).await;
         let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await else {
             continue;
         };
+
         let text = match status.server.member {
             Some(_) => format!("is {:?} in {}", status.server.role, status.server.view),
             None if start.elapsed() < REGISTRATION_GRACE => continue,
             None => {
-                format!(
-                    "has not registered: {}",
-                    unregistered_reason(NodeId(flags.id), &connections).await
-                )
+                let reason = unregistered_reason(NodeId(flags.id), &connections).await;
+                format!("has not registered: {reason}")
             }
         };
         if text != last_text {
@@ -535,6 +617,7 @@ async fn unregistered_reason(id: NodeId, connections: &Connections) -> String {
         Ok(status) => status.servers,
         Err(error) => return format!("cannot reach the view service ({error})"),
     };
+
     match servers.iter().find(|entry| entry.server.member.node == id) {
         Some(entry) => format!("another server with this id is alive at {}", entry.server.addr),
         None if servers.len() >= MAX_SERVERS => {

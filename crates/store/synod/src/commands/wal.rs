@@ -1,9 +1,6 @@
 //! `synod wal`: inspects a node's log. It only reads and takes no lock, so the node may be running.
-//!
-//! A *stream* holds one replica's records, and *positions* number the records of all streams.
 
 use std::{
-    collections::BTreeMap,
     fmt::Debug,
     io::ErrorKind,
     path::{Path, PathBuf},
@@ -11,16 +8,16 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use cluster::storage::{NodeFile, directory_name};
+use cluster::storage::{NodeFile, SERVICE_FILE, directory_name};
 use paxos::{Value, agreement::Record, core::NodeRecord};
 use paxosrsm::{Codec, sessions::Command};
 use protocol::record::{decode, replay};
 use serde_json::json;
 use wal::{
-    Inspection, Integrity, OpenError, RealDisk, StreamId, StreamReport,
-    directory::{CLUSTER_FILE, ClusterFile},
+    Inspection, Integrity, OpenError, RealDisk, Recovered,
+    directory::{CLUSTER_FILE, ClusterFile, DiskIdentity},
     internals::{InspectedRecord, RecordBody},
-    snapshots::{SnapshotId, SnapshotStore},
+    snapshots::{self, SnapshotStore},
 };
 
 use crate::{
@@ -29,12 +26,15 @@ use crate::{
     entries::bytes_to_json,
     error::{CliError, Exit},
     flags::Format,
-    output,
+    group_dirs, output,
     service::Service,
 };
 
 /// The length at which `dump` cuts off a printed record, except in JSON output.
 const MAX_RECORD_CHARS: usize = 400;
+
+/// The next step for a replica of `synod serve` that has lost acknowledged records.
+const LOST_DISK_HINT: &str = "treat its disk as lost, and do not start it from an older copy";
 
 const EXPORT_HELP: &str = "\
 Examples:
@@ -66,9 +66,6 @@ pub(crate) enum WalCommand {
         /// Read this data directory. The node may be running.
         #[arg(env = "SYNOD_DATA")]
         dir: PathBuf,
-        /// Print only the records of this stream.
-        #[arg(long)]
-        stream: Option<u32>,
     },
     /// Check the files of a data directory. Exits with 1 on corruption, but not for a torn tail.
     ///
@@ -92,79 +89,113 @@ pub(crate) enum WalCommand {
 /// Runs a subcommand of `synod wal`. Fails if the log is missing, unreadable or corrupt.
 pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
-        WalCommand::Verify { dir } if data_dir::is_of_start(dir) => verify_replicas(dir, format),
-        WalCommand::Dump { dir, .. } if data_dir::is_of_start(dir) => {
-            let replicas = replica_directories(dir)?;
-            let names = output::comma_separated(replicas.iter().map(|path| path.display()));
-            Err(CliError::usage(if replicas.is_empty() {
-                format!("{} belongs to a spare, which has no log", dir.display())
-            } else {
-                format!("each replica has its own log: pass one of {names}")
-            }))
-        }
-        WalCommand::Dump { dir, stream } => dump(dir, *stream, format),
-        WalCommand::Verify { dir } => verify(dir, format),
+        WalCommand::Verify { dir } => match replica_directories(dir)? {
+            Some(replicas) => verify_replicas(dir, &replicas, format),
+            None => verify(dir, format),
+        },
+        WalCommand::Dump { dir } => match replica_directories(dir)? {
+            Some(replicas) => Err(choose_replica_error(dir, &replicas)),
+            None => dump(dir, format),
+        },
         WalCommand::Export { dir } => export(dir),
     }
 }
 
-/// Returns the subdirectories that the file of a node of `synod start` lists.
-fn replica_directories(dir: &Path) -> Result<Vec<PathBuf>, CliError> {
-    let file = NodeFile::read(&RealDisk::read_only(dir));
-    let file = file.map_err(|error| match error {
+/// Returns the subdirectories that a node lists for its replicas, or `None` if `dir` is not the
+/// directory of such a node.
+fn replica_directories(dir: &Path) -> Result<Option<Vec<PathBuf>>, CliError> {
+    if data_dir::is_of_groups(dir) {
+        let replicas = group_dirs::listed_directories(dir)
+            .map_err(|error| CliError::new(Exit::CheckFailed, error))?;
+        return Ok(Some(replicas));
+    }
+    if !data_dir::is_of_start(dir) {
+        return Ok(None);
+    }
+
+    let file = NodeFile::read(&RealDisk::read_only(dir)).map_err(|error| match error {
         cluster::NodeError::Open(error @ OpenError::UnknownVersion { .. }) => error.into(),
         error => CliError::new(Exit::CheckFailed, node_error(error, dir)),
     })?;
-    Ok(file.replicas.iter().map(|group| dir.join(directory_name(*group))).collect())
+    Ok(Some(file.replicas.iter().map(|group| dir.join(directory_name(*group))).collect()))
 }
 
-/// Verifies a node of `synod start`, up to its first damaged replica.
-fn verify_replicas(dir: &Path, format: Format) -> Result<(), CliError> {
-    let replicas = replica_directories(dir)?;
+/// Returns the error for a command that needs one log, but was given the directory of a whole node.
+fn choose_replica_error(dir: &Path, replicas: &[PathBuf]) -> CliError {
+    if replicas.is_empty() {
+        return CliError::usage(format!("{} belongs to a spare, which has no log", dir.display()));
+    }
+    let names = output::comma_separated(replicas.iter().map(|path| path.display()));
+    CliError::usage(format!("each replica has its own log: pass one of {names}"))
+}
+
+/// Verifies the `replicas` of the node in `dir`, up to the first damaged one.
+fn verify_replicas(dir: &Path, replicas: &[PathBuf], format: Format) -> Result<(), CliError> {
     if replicas.is_empty() {
         eprintln!("{} belongs to a spare, which has no log", dir.display());
     }
-    replicas.iter().try_for_each(|replica| {
+
+    for replica in replicas {
         if !replica.is_dir() {
-            let message =
-                format!("{} is missing: {}", replica.display(), data_dir::rebuild_hint(dir));
+            let hint = if data_dir::is_of_start(dir) {
+                data_dir::rebuild_hint(dir)
+            } else {
+                LOST_DISK_HINT.to_owned()
+            };
+            let message = format!("{} is missing: {hint}", replica.display());
             return Err(CliError::new(Exit::CheckFailed, message));
         }
         if format != Format::Json {
             output::print_line(format!("{}:", replica.display()))?;
         }
-        verify(replica, format)
-    })
+        verify(replica, format)?;
+    }
+    Ok(())
 }
 
 /// Returns the next step for a damaged directory: `hint`, unless it is a replica of `synod start`.
 fn repair_hint(dir: &Path, hint: &str) -> String {
-    data_dir::replica_of_start(dir)
-        .map_or(hint.to_owned(), |(data, _)| data_dir::rebuild_hint(&data))
+    match data_dir::replica_of_start(dir) {
+        Some((data, _)) => data_dir::rebuild_hint(&data),
+        None => hint.to_owned(),
+    }
+}
+
+/// Returns whether the log in `dir` is known to hold Paxos records.
+fn is_paxos(dir: &Path) -> bool {
+    Service::of(dir).unwrap_or_default().is_some_and(Service::uses_paxos)
+}
+
+/// Rebuilds a primary/backup server from its records. Returns `None` if they are not such records.
+fn replay_pb_server(recovered: Recovered) -> Option<pbservice::Replica> {
+    let config = pbservice::Config::new(protocol::NodeId(1), "").durable();
+    let records = (recovered.first_lsn, recovered.records);
+    let (server, _) =
+        replay(records, |records| pbservice::Replica::recover(config, records)).ok()?;
+    Some(server)
 }
 
 /// Prints the keys and values of a primary/backup server's log as JSON Lines.
 fn export(dir: &Path) -> Result<(), CliError> {
-    let is_paxos = Service::of(dir).unwrap_or_default().is_some_and(Service::uses_paxos);
-    if is_paxos || data_dir::is_of_start(dir) {
+    if is_paxos(dir) || data_dir::is_of_start(dir) {
         let message = "holds no primary/backup server: to copy a running store, use `synod backup`";
         return Err(CliError::new(Exit::Environment, format!("{} {message}", dir.display())));
     }
-    let streams = wal::internals::read_records(&RealDisk::read_only(dir));
-    let server = streams.map_err(|error| inspect_error(dir, error))?.pop().and_then(|stream| {
-        let config = pbservice::Config::new(protocol::NodeId(1), "").durable();
-        let records = (stream.first_lsn, stream.records);
-        replay(records, |records| pbservice::Replica::recover(config, records)).ok()
-    });
-    let state = server.as_ref().and_then(|(server, _)| server.last_complete_state());
+
+    let recovered = wal::internals::read_records(&RealDisk::read_only(dir))
+        .map_err(|error| inspect_error(dir, error))?;
+    let server = replay_pb_server(recovered);
+    let state = server.as_ref().and_then(pbservice::Replica::last_complete_state);
     let Some(state) = state.filter(|state| !state.is_unused()) else {
         let message = "holds no complete copy of a primary/backup store: try another server";
         return Err(CliError::new(Exit::NotFound, format!("{} {message}", dir.display())));
     };
+
     for (key, value) in state.iter() {
         output::print_json(&json!({"key": bytes_to_json(key), "value": bytes_to_json(value)}))?;
     }
     crate::output_file::sync_stdout()?;
+
     let operations = state.sessions().clock();
     eprintln!(
         "exported {} keys, the result of {operations} operations; unless this server was the last \
@@ -180,16 +211,20 @@ fn inspect_error(dir: &Path, error: OpenError) -> CliError {
     if let Err(cause) = data_dir::exists(dir) {
         return cause;
     }
+
     if let Some((data, _)) = data_dir::replica_of_start(dir) {
-        let is_empty = matches!(error, OpenError::Empty { .. });
-        let cause = is_empty.then(|| format!("{} has lost its files", dir.display()));
-        if let Some(cause) = cause.or_else(|| data_dir::describe_damage(&error)) {
+        let damage = match &error {
+            OpenError::Empty { .. } => Some(format!("{} has lost its files", dir.display())),
+            error => data_dir::describe_damage(error),
+        };
+        if let Some(cause) = damage {
             return CliError::new(
                 Exit::CheckFailed,
                 format!("{cause}: {}", data_dir::rebuild_hint(&data)),
             );
         }
     }
+
     match error {
         OpenError::Empty { .. } => {
             let dir = dir.display();
@@ -210,38 +245,37 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
              acknowledged"
         )),
         Integrity::Corrupt(corruption) => {
-            let hint = "treat its disk as lost, and do not start it from an older copy";
-            let hint = repair_hint(dir, hint);
+            let hint = repair_hint(dir, LOST_DISK_HINT);
             let message = format!("the log in {} is corrupt: {corruption}; {hint}", dir.display());
             Err(CliError::new(Exit::CheckFailed, message))
         }
     }
 }
 
-/// Scans the log. Also returns, for each Paxos stream, the slot below which it needs a snapshot.
-fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliError> {
-    let is_paxos = Service::of(dir).unwrap_or_default().is_some_and(Service::uses_paxos);
-    let mut floors = BTreeMap::new();
+/// Scans the log. Also returns the slot below which a Paxos log needs a snapshot, or else 0.
+fn scan_log(dir: &Path) -> Result<(Inspection, u64), CliError> {
+    let is_paxos = is_paxos(dir);
+    let mut highest_floor = 0;
     let report = wal::internals::inspect_dir(dir, &mut |entry| {
         if is_paxos
-            && let RecordBody::Data { stream, payload, .. } = entry.body
+            && let RecordBody::Data { payload, .. } = entry.body
             && let Ok(NodeRecord::Agreement(Record::Checkpoint { floor, .. })) = decode(payload)
         {
-            let highest = floors.entry(stream).or_default();
-            *highest = floor.0.max(*highest);
+            highest_floor = highest_floor.max(floor.0);
         }
     });
-    Ok((report.map_err(|error| inspect_error(dir, error))?, floors))
+    Ok((report.map_err(|error| inspect_error(dir, error))?, highest_floor))
 }
 
 /// Reads the cluster file, or says why the node cannot start with it.
 fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, String> {
-    let wal::directory::DiskIdentity { node, disk, .. } = report.identity;
+    let DiskIdentity { node, disk, .. } = report.identity;
     let problem = match ClusterFile::open(Arc::new(RealDisk::read_only(dir)), node, disk) {
         Err(OpenError::WrongOwner { .. }) => "belongs to another disk",
         Err(error) => return Err(inspect_error(dir, error).message),
+        Ok(file) if is_of_another_group(dir, &file) => "belongs to another group",
         // A service creates the file before its first record.
-        Ok(file) if file.exists() || report.streams.is_empty() => return Ok(file),
+        Ok(file) if file.exists() || !report.has_had_records() => return Ok(file),
         Ok(file) if matches!(Service::of(dir), Ok(None)) => return Ok(file),
         Ok(_) => "is missing",
     };
@@ -250,150 +284,226 @@ fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, Str
     Err(format!("{} {problem}: {hint}", dir.join(CLUSTER_FILE).display()))
 }
 
-/// The name of a damaged file outside the log, and the error message.
-type Damage = (String, String);
+/// Returns whether `dir` is a replica's subdirectory, and is named after another group than `file`.
+fn is_of_another_group(dir: &Path, file: &ClusterFile) -> bool {
+    let replica = data_dir::replica_of_start(dir).or_else(|| data_dir::replica_of_groups(dir));
+    replica.is_some_and(|(_, group)| file.check_group(group.gid()).is_err())
+}
 
-/// Returns the snapshot store as the node would open it, and any damage to the two files.
+/// A damaged file outside the log.
+struct Damage {
+    file: String,
+    message: String,
+}
+
+/// Returns the snapshot store as the node would open it, and any damage to the cluster file or to the
+/// service's name.
 fn check_small_files(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<Damage>) {
     let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
     match read_cluster_file(dir, report) {
         Ok(file) => {
-            let error = Service::of(dir).err();
-            let damage = error.map(|error| (data_dir::SERVICE_FILE.to_owned(), error.message));
+            let damage = Service::of(dir)
+                .err()
+                .map(|error| Damage { file: SERVICE_FILE.to_owned(), message: error.message });
             (store.owned_by(Arc::new(file)), damage)
         }
-        Err(message) => (store, Some((CLUSTER_FILE.to_owned(), message))),
+        Err(message) => (store, Some(Damage { file: CLUSTER_FILE.to_owned(), message })),
     }
 }
 
-/// Returns the verdict as text, or an error if the log or another file is damaged.
-fn summarize(dir: &Path, report: &Inspection, damage: Option<&Damage>) -> Result<String, CliError> {
-    let summary = describe_verdict(dir, report)?;
-    damage.map_or(Ok(summary), |(_, message)| Err(CliError::new(Exit::CheckFailed, message)))
+/// A snapshot file that was read to its end.
+struct CheckedSnapshot {
+    index: u64,
+    /// Why the node cannot use the snapshot, or `None` if it is intact.
+    problem: Option<String>,
+}
+
+impl CheckedSnapshot {
+    fn state(&self) -> &str {
+        self.problem.as_deref().unwrap_or("intact")
+    }
+}
+
+/// Reads the snapshots with these `indexes`, and leaves out those that no longer exist.
+fn check_snapshots(store: &SnapshotStore, indexes: &[u64]) -> Vec<CheckedSnapshot> {
+    let mut checked = Vec::new();
+    for &index in indexes {
+        let problem = match store.read(index, |_, _| ()) {
+            Ok(()) => None,
+            // The running node has deleted the file since it was listed.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            Err(error) => Some(error.to_string()),
+        };
+        checked.push(CheckedSnapshot { index, problem });
+    }
+    checked
 }
 
 /// Describes a snapshot that the node cannot use.
-fn snapshot_damage(dir: &Path, snapshot: &SnapshotId, problem: &str) -> Damage {
-    let file = snapshot.file_name();
+fn snapshot_damage(dir: &Path, index: u64, problem: &str) -> Damage {
+    let file = snapshots::file_name(index);
     let hint = "to restart, the node may need a snapshot from a peer";
     let message = format!("{} {problem}: {hint}", dir.join(&file).display());
-    (file, message)
+    Damage { file, message }
 }
 
-fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
-    let (report, floors) = scan_log(dir)?;
-    let Inspection { identity, segments, unused_segments, position, durable_mark, .. } = report;
-    let wal::directory::DiskIdentity { node: protocol::NodeId(node), disk, incarnation, .. } =
-        identity;
-    let mut lines = vec![
-        format!("node {node} on disk {disk}, incarnation {incarnation}"),
-        format!("segments: {segments} in use, {unused_segments} spare"),
-        format!("positions: written up to {position}, proven durable up to {durable_mark}"),
-    ];
-    let (store, mut damage) = check_small_files(dir, &report);
-    let mut streams = Vec::new();
-    for &StreamReport { stream, first_lsn, records, live_bytes } in &report.streams {
-        lines.push(format!(
-            "{stream}: {records} records from {}, {live_bytes} live bytes",
-            first_lsn.0
-        ));
-        let mut snapshots = Vec::new();
-        // A replica of `synod start` has a log of its own, but names its snapshots by its group.
-        let owner = data_dir::replica_of_start(dir).map_or(stream, |(_, it)| StreamId(it.gid().0));
-        let newest_first = store.list(owner)?;
-        let needed = SnapshotId { stream: owner, index: floors.get(&stream).copied().unwrap_or(0) };
-        // A node discards the snapshots of a group that has removed it.
-        if records > 0 && newest_first.first().map_or(0, |newest| newest.index) < needed.index {
-            damage.get_or_insert(snapshot_damage(dir, &needed, "or a later snapshot is missing"));
-        }
-        for snapshot in newest_first {
-            let state = match store.read(&snapshot, |_, _| ()) {
-                Ok(()) => "intact".to_owned(),
-                // The running node has deleted the file since it was listed.
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                Err(error) => {
-                    // The log continues from the newest snapshot, which is listed first.
-                    if snapshots.is_empty() {
-                        let problem = format!("is corrupt ({error})");
-                        damage.get_or_insert(snapshot_damage(dir, &snapshot, &problem));
-                    }
-                    error.to_string()
-                }
-            };
-            lines.push(format!("  snapshot below slot {}: {state}", snapshot.index));
-            snapshots.push(json!({"below": snapshot.index, "state": state}));
-        }
-        streams.push(json!({"stream": stream.0, "first": first_lsn.0, "records": records,
-            "live_bytes": live_bytes, "snapshots": snapshots}));
-    }
-    let summary = summarize(dir, &report, damage.as_ref());
-    if format != Format::Json {
-        return output::print_line(format!("{}\n{}", summary?, lines.join("\n")));
-    }
-    let (verdict, location) = match (&report.verdict, damage) {
-        (Integrity::Corrupt(corruption), _) => {
-            ("corrupt", json!({"file": corruption.file, "offset": corruption.offset}))
-        }
-        (_, Some((file, _))) => ("corrupt", json!({"file": file})),
-        (Integrity::Clean, None) => ("clean", json!(null)),
-        (Integrity::TornTail { file, offset }, None) => {
-            ("torn", json!({"file": file, "offset": offset}))
-        }
-    };
-    let printed = output::print_json(&json!({
-        "dir": dir.display().to_string(),
-        "verdict": verdict,
-        "location": location,
-        "node": node,
-        "incarnation": incarnation,
-        "disk": disk.to_string(),
-        "segments": segments,
-        "spare": unused_segments,
-        "durable": durable_mark,
-        "position": position,
-        "live_bytes": report.live_bytes(),
-        "streams": streams,
-    }));
-    summary.and(printed)
+/// What `verify` has found in the directory of one replica.
+struct Findings {
+    log: Inspection,
+    /// Newest first.
+    snapshots: Vec<CheckedSnapshot>,
+    /// The first damage outside the log.
+    damage: Option<Damage>,
 }
 
-fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), CliError> {
-    let service = Service::of(dir).unwrap_or_default();
-    let print_entry =
-        |&InspectedRecord { file, offset, position, durable_mark, body }: &InspectedRecord<'_>| {
-            let (stream, length, content) = match body {
-                RecordBody::Data { stream, lsn, payload } => {
-                    let raw = || format!("undecodable: {}", payload.escape_ascii());
-                    let record = format_record(service, payload).unwrap_or_else(raw);
-                    (Some(stream.0), payload.len(), format!("{stream} record {}: {record}", lsn.0))
-                }
-                RecordBody::Truncate { stream, first_needed } => (
-                    Some(stream.0),
-                    0,
-                    format!("{stream} truncated below record {}", first_needed.0),
-                ),
-                RecordBody::Mark => (None, 0, format!("durable up to position {durable_mark}")),
-            };
-            match format {
-                _ if stream_filter.is_some() && stream != stream_filter => Ok(()),
-                Format::Json => output::print_json(&json!({
-                    "file": file, "offset": offset, "stream": stream, "position": position,
-                    "durable": durable_mark, "length": length, "content": content,
-                })),
-                _ => output::print_line(format!(
-                    "{file} {offset:>9} {position:>8}  {content:.MAX_RECORD_CHARS$}"
-                )),
+impl Findings {
+    /// Checks all files in `dir`.
+    fn of(dir: &Path) -> Result<Self, CliError> {
+        let (log, floor) = scan_log(dir)?;
+        let (store, mut damage) = check_small_files(dir, &log);
+
+        // The log continues from the newest snapshot, so only that one must be there and intact.
+        let newest_first = store.list()?;
+        let newest_index = newest_first.first().copied().unwrap_or(0);
+        if newest_index < floor {
+            damage.get_or_insert(snapshot_damage(dir, floor, "or a later snapshot is missing"));
+        }
+        let snapshots = check_snapshots(&store, &newest_first);
+        if let Some(CheckedSnapshot { index, problem: Some(problem) }) = snapshots.first() {
+            damage.get_or_insert(snapshot_damage(dir, *index, &format!("is corrupt ({problem})")));
+        }
+
+        Ok(Self { log, snapshots, damage })
+    }
+
+    /// Returns the verdict as text, or an error if the log or another file is damaged.
+    fn summarize(&self, dir: &Path) -> Result<String, CliError> {
+        let summary = describe_verdict(dir, &self.log)?;
+        match &self.damage {
+            Some(damage) => Err(CliError::new(Exit::CheckFailed, &damage.message)),
+            None => Ok(summary),
+        }
+    }
+
+    fn to_text(&self) -> String {
+        let log = &self.log;
+        let DiskIdentity { node, disk, incarnation } = log.identity;
+        let mut lines = vec![
+            format!("node {} on disk {disk}, incarnation {incarnation}", node.0),
+            format!("segments: {} in use, {} spare", log.segments, log.unused_segments),
+            format!(
+                "frames: written up to {}, proven durable up to {}",
+                log.last_frame, log.durable_mark
+            ),
+            format!(
+                "records: {} from LSN {}, {} live bytes",
+                log.records, log.first_lsn.0, log.live_bytes
+            ),
+        ];
+        for snapshot in &self.snapshots {
+            lines.push(format!("snapshot below slot {}: {}", snapshot.index, snapshot.state()));
+        }
+        lines.join("\n")
+    }
+
+    fn to_json(&self, dir: &Path) -> serde_json::Value {
+        let log = &self.log;
+        let (verdict, location) = match (&log.verdict, &self.damage) {
+            (Integrity::Corrupt(corruption), _) => {
+                ("corrupt", json!({"file": corruption.file, "offset": corruption.offset}))
+            }
+            (_, Some(damage)) => ("corrupt", json!({"file": damage.file})),
+            (Integrity::Clean, None) => ("clean", json!(null)),
+            (Integrity::TornTail { file, offset }, None) => {
+                ("torn", json!({"file": file, "offset": offset}))
             }
         };
-    let mut print_result = Ok(());
+        let snapshots: Vec<_> = self
+            .snapshots
+            .iter()
+            .map(|snapshot| json!({"below": snapshot.index, "state": snapshot.state()}))
+            .collect();
+
+        json!({
+            "dir": dir.display().to_string(),
+            "verdict": verdict,
+            "location": location,
+            "node": log.identity.node.0,
+            "incarnation": log.identity.incarnation,
+            "disk": log.identity.disk.to_string(),
+            "segments": log.segments,
+            "spare": log.unused_segments,
+            "durable": log.durable_mark,
+            "frame": log.last_frame,
+            "first": log.first_lsn.0,
+            "records": log.records,
+            "live_bytes": log.live_bytes,
+            "snapshots": snapshots,
+        })
+    }
+}
+
+/// Checks and describes the directory of one replica.
+fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
+    let findings = Findings::of(dir)?;
+    let summary = findings.summarize(dir);
+    if format != Format::Json {
+        return output::print_line(format!("{}\n{}", summary?, findings.to_text()));
+    }
+
+    // Damage is reported in preference to a closed output.
+    let printed = output::print_json(&findings.to_json(dir));
+    summary?;
+    printed
+}
+
+/// Prints every frame of the log in `dir`, and then the verdict.
+fn dump(dir: &Path, format: Format) -> Result<(), CliError> {
+    let service = Service::of(dir).unwrap_or_default();
+    let mut printed = Ok(());
     let report = wal::internals::inspect_dir(dir, &mut |entry| {
-        if print_result.is_ok() {
-            print_result = print_entry(entry);
+        if printed.is_ok() {
+            printed = print_frame(entry, service, format);
         }
     });
-    print_result?;
-    eprintln!("{}", describe_verdict(dir, &report.map_err(|error| inspect_error(dir, error))?)?);
+    printed?;
+
+    let report = report.map_err(|error| inspect_error(dir, error))?;
+    eprintln!("{}", describe_verdict(dir, &report)?);
     Ok(())
+}
+
+fn print_frame(
+    entry: &InspectedRecord<'_>,
+    service: Option<Service>,
+    format: Format,
+) -> Result<(), CliError> {
+    let InspectedRecord { file, offset, frame_number, durable_mark, body } = *entry;
+    let (length, content) = match body {
+        RecordBody::Data { lsn, payload } => {
+            let record = format_record(service, payload)
+                .unwrap_or_else(|| format!("undecodable: {}", payload.escape_ascii()));
+            (payload.len(), format!("record {}: {record}", lsn.0))
+        }
+        RecordBody::Truncate { first_needed } => {
+            (0, format!("truncated below record {}", first_needed.0))
+        }
+        RecordBody::Mark => (0, format!("durable up to frame {durable_mark}")),
+    };
+
+    if format == Format::Json {
+        return output::print_json(&json!({
+            "file": file,
+            "offset": offset,
+            "frame": frame_number,
+            "durable": durable_mark,
+            "length": length,
+            "content": content,
+        }));
+    }
+    output::print_line(format!(
+        "{file} {offset:>9} {frame_number:>8}  {content:.MAX_RECORD_CHARS$}"
+    ))
 }
 
 /// Decodes a record of the named service and formats it; `None` if it is not such a record.
@@ -417,6 +527,7 @@ fn format_paxos_record<C: Codec + Debug>(bytes: &[u8]) -> Option<String> {
         NodeRecord::Agreement(record) => record,
         other => return Some(format!("{other:?}")),
     };
+
     let has_commands = |value: &Value| !matches!(value, Value::Noop | Value::Membership(_));
     let (fields, value) = match record {
         Record::Accepted { ballot, slot, committed, value } if has_commands(&value) => (
@@ -428,6 +539,7 @@ fn format_paxos_record<C: Codec + Debug>(bytes: &[u8]) -> Option<String> {
         }
         record => return Some(format!("{record:?}")),
     };
+
     let commands: Vec<C> = value.commands()?.iter().map(C::decode).collect::<Option<_>>()?;
     Some(format!("{fields}, value: {commands:?} }}"))
 }

@@ -192,8 +192,7 @@ fn node_of_another_cluster_is_refused() {
     // Plant a snapshot of staging in a node of production, as that node's newest snapshot.
     for file in fs::read_dir(staging.data_dir(NODES[2])).unwrap().flatten() {
         if file.file_name().to_string_lossy().starts_with("snap-") {
-            let name =
-                wal::snapshots::SnapshotId { stream: wal::StreamId(0), index: 5000 }.file_name();
+            let name = wal::snapshots::file_name(5000);
             fs::copy(file.path(), production.data_dir(NODES[2]).join(name)).unwrap();
         }
     }

@@ -15,6 +15,7 @@ mod expiry;
 mod failed_starts;
 mod files;
 mod flags;
+mod group_dirs;
 mod harness;
 mod hosts;
 mod identity;

@@ -67,7 +67,7 @@ fn snapshot_that_is_larger_than_the_memory_is_refused_before_it_is_read() {
     let dir = tempdir();
     let replica = dir.path().join("group-1");
     std::fs::create_dir(&replica).unwrap();
-    let snapshot = std::fs::File::create(replica.join("snap-001-00000000000000000017")).unwrap();
+    let snapshot = std::fs::File::create(replica.join("snap-00000000000000000017")).unwrap();
     snapshot.set_len(300 << 20).unwrap();
     let output =
         run(&format!("start --listen 127.0.0.1:0 --memory 256MiB --data {:?}", dir.path()));

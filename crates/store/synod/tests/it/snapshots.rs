@@ -167,7 +167,7 @@ fn unfinished_snapshot_is_deleted_after_failure_and_on_restart() {
     });
 
     store.kill(node).unwrap();
-    fs::write(replica_dir(&store, node).join(format!("snap-001-{:020}.tmp", 99)), "half").unwrap();
+    fs::write(replica_dir(&store, node).join(format!("snap-{:020}.tmp", 99)), "half").unwrap();
     store.start(node).unwrap();
     operator.wait_until_caught_up(node, leader);
     assert!(snapshot_files(&store, node).is_empty());

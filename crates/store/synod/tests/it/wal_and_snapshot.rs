@@ -15,8 +15,16 @@ use crate::snapshots::{install_snapshot, take_snapshot};
 fn dump_decodes_log_of_every_service() {
     let check = |cluster: TestCluster, command: &str| {
         cluster.run_ok(command);
-        let dump = |node| cluster.run_ok(&format!("wal dump {:?} -o json", cluster.data_dir(node)));
-        let dumps: String = cluster.running().into_iter().map(dump).collect();
+        let mut dumps = String::new();
+        for node in cluster.running() {
+            // A node with groups has a log in the subdirectory of each group.
+            for name in ["", "group-1", "group-2"] {
+                let dir = cluster.data_dir(node).join(name);
+                if dir.join("identity").exists() {
+                    dumps += &cluster.run_ok(&format!("wal dump {dir:?} -o json"));
+                }
+            }
+        }
         assert!(dumps.matches("colour").count() >= 2 && !dumps.contains("undecodable"), "{dumps}");
         // The first and the last node cover both roles of a store that has two.
         let nodes = cluster.running();
@@ -92,7 +100,7 @@ fn verify_fails_if_newest_snapshot_is_corrupt() {
     store.run_ok("put k v");
     let path = take_snapshot(&store, NODES[0]);
     let report = store.run_json("wal verify node-1");
-    assert_eq!(report["streams"][0]["snapshots"][0]["state"], "intact");
+    assert_eq!(report["snapshots"][0]["state"], "intact");
     fs::write(&path, "damage").unwrap();
     let name = path.file_name().unwrap().to_str().unwrap();
     assert_fails(&store.run("wal verify node-1"), EXIT_CHECK_FAILED, name);

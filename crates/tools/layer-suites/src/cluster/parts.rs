@@ -3,11 +3,7 @@
 #[cfg(feature = "paxosrsm")]
 mod replica;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use net::{Addr, MemoryNetwork, Network, RunningNode};
@@ -35,7 +31,7 @@ pub enum Service {
     Master,
     /// A replica of each of these groups of the sharded store.
     #[cfg(feature = "shardkv")]
-    Shards(BTreeSet<Gid>, crate::Layer),
+    Shards(std::collections::BTreeSet<Gid>, crate::Layer),
     /// The view service.
     #[cfg(feature = "pbservice")]
     Views,
@@ -56,8 +52,7 @@ pub(super) struct Launch {
 }
 
 type Opened<T> = Result<T, OpenError>;
-type OpenStorage =
-    dyn Fn(Arc<dyn Disk>, NodeId, &BTreeSet<Gid>) -> Opened<Vec<NodeStorage>> + Send + Sync;
+type OpenStorage = dyn Fn(Arc<dyn Disk>, NodeId, Gid) -> Opened<NodeStorage> + Send + Sync;
 type OpenDisk = dyn Fn(&Path) -> Opened<Arc<dyn Disk>> + Send + Sync;
 
 /// The parts that servers are built from. Each method replaces one.
@@ -91,12 +86,12 @@ impl Default for Parts {
 }
 
 impl Parts {
-    /// Replaces the log. `open` returns a node's storage for each of its groups. The disk is empty
-    /// at the node's first start.
+    /// Replaces the log. `open` returns the storage of a node's replica of a group. Each replica has
+    /// a disk of its own, which is empty at the node's first start.
     #[must_use]
     pub fn storage<F>(self, open: F) -> Self
     where
-        F: Fn(Arc<dyn Disk>, NodeId, &BTreeSet<Gid>) -> Opened<Vec<NodeStorage>>,
+        F: Fn(Arc<dyn Disk>, NodeId, Gid) -> Opened<NodeStorage>,
         F: Send + Sync + 'static,
     {
         Self { open_storage: Arc::new(open), ..self }
@@ -108,7 +103,7 @@ impl Parts {
         Self { open_storage: wal_opener(config), ..self }
     }
 
-    /// Replaces the simulated disks. `open` gets a directory that exists and belongs to one node.
+    /// Replaces the simulated disks. `open` gets a directory that exists and belongs to one replica.
     ///
     /// A power cut then only stops the server.
     #[must_use]
@@ -145,9 +140,8 @@ impl Parts {
     /// cannot restart.
     #[must_use]
     pub fn in_memory(self) -> Self {
-        self.storage(|_, node, groups| {
-            let storage = || NodeStorage::in_memory(node.0.into());
-            Ok(groups.iter().map(|&group| NodeStorage { group, ..storage() }).collect())
+        self.storage(|_, node, group| {
+            Ok(NodeStorage { group, ..NodeStorage::in_memory(node.0.into()) })
         })
     }
 
@@ -155,13 +149,12 @@ impl Parts {
     #[must_use]
     pub fn without_logs(self) -> Self {
         let open = Arc::clone(&self.open_storage);
-        self.storage(move |disk, node, groups| {
-            let without_log = |storage| NodeStorage {
+        self.storage(move |disk, node, group| {
+            Ok(NodeStorage {
                 log: Box::new(MemoryLog::default()),
                 recovered: (Lsn(1), Vec::new()),
-                ..storage
-            };
-            Ok(open(disk, node, groups)?.into_iter().map(without_log).collect())
+                ..open(disk, node, group)?
+            })
         })
     }
 
@@ -200,11 +193,11 @@ impl Parts {
 }
 
 fn wal_opener(config: wal::Config) -> Arc<OpenStorage> {
-    Arc::new(move |disk, node, groups| {
+    Arc::new(move |disk, node, group| {
         if let Err(OpenError::Empty { .. }) = DiskIdentity::peek(&*disk) {
             wal::init(&*disk, wal::random_disk_id(), node, &config)?;
         }
-        NodeStorage::open_shared_on(disk, node, config, groups)
+        NodeStorage::open_group(disk, node, group, config)
     })
 }
 

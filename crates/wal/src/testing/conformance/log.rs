@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
-use protocol::{Gid, Log, Lsn, Rng};
+use protocol::{Log, Lsn, Rng};
 
 use super::{CUTS, Medium, broken, for_seeds, random_bytes};
 use crate::production::storage::OpenedLog;
@@ -34,7 +34,7 @@ enum Truncations {
 
 /// Runs the conformance suite on a [`Log`] that keeps its files on a [`Disk`].
 ///
-/// `open` opens the log of a group, and creates it if the disk has none.
+/// `open` opens the log, and creates it if the disk has none.
 /// [`NodeStorage::open_custom`](crate::NodeStorage::open_custom) takes the same function.
 ///
 /// | guarantee | meaning |
@@ -45,7 +45,7 @@ enum Truncations {
 /// | Durable | A record that was reported or recovered survives every crash. |
 /// | Intact | Recovery returns only what was appended, in order and without gaps. |
 /// | Truncation | Only records below `first_needed` are discarded. |
-/// | Identity | LSNs continue even if all records are truncated. Each group has its own log. |
+/// | Identity | LSNs continue even if all records are truncated. |
 /// | Lost log | Without one of its files, the log is complete, fails to open, or is new. |
 ///
 /// A lost log may come back as a new one, because [a server](crate::NodeStorage::check_log) refuses
@@ -54,23 +54,11 @@ enum Truncations {
 /// # Panics
 ///
 /// If the log breaks a guarantee.
-pub fn check_log<L: Log>(open: impl Fn(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>) {
-    let open_group = |disk: &SimDisk, group| open(Arc::new(disk.clone()), Gid(group));
-    check_log_on(|disk: &SimDisk| open_group(disk, 1));
-
-    // Two groups take turns on one disk, and each must find its own records again.
-    for_seeds(1, FAIL_STOP, |mut rng| {
-        let disk = SimDisk::new();
-        let mut models = [Model::default(), Model::default()];
-        for group in [0, 1, 0, 1] {
-            let opened = healthy(open_group(&disk, group as u32));
-            let mut log = models[group].recover(opened, Some("Identity"));
-            healthy(log.write(3, &mut rng));
-        }
-    });
+pub fn check_log<L: Log>(open: impl Fn(Arc<dyn Disk>) -> io::Result<OpenedLog<L>>) {
+    check_log_on(|disk: &SimDisk| open(Arc::new(disk.clone())));
 }
 
-/// Runs the suite of [`check_log`] on any [`Medium`], without its check of several groups.
+/// Runs the suite of [`check_log`] on any [`Medium`].
 ///
 /// # Panics
 ///

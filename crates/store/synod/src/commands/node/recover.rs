@@ -107,7 +107,9 @@ impl Directory {
         } else if let Some((parent, _)) = data_dir::replica_of_start(&self.data) {
             let hint = format!("pass --data {}", parent.display());
             Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")))
-        } else if self.data.join(wal::directory::IDENTITY_FILE).exists() {
+        } else if self.data.join(wal::directory::IDENTITY_FILE).exists()
+            || data_dir::is_of_groups(&self.data)
+        {
             let hint = "only a node of `synod start` can be recovered";
             let message = format!("{data} belongs to `synod serve`: {hint}");
             Err(CliError::new(Exit::Environment, message))
