@@ -67,6 +67,10 @@ fn verify_distinguishes_corruption_from_torn_tail() {
         store.run_ok("put k v");
         store.run_json(&verify)["durable"].as_u64() > Some(5)
     });
+    // The last frame is torn below, so it must not be a vote on which an acknowledged put depends.
+    wait_until("the idle log has written its mark", || {
+        store.run_ok(&dump).lines().last().is_some_and(|frame| frame.contains("durable up to"))
+    });
     for node in &NODES {
         store.kill(*node).unwrap();
     }
