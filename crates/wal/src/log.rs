@@ -391,7 +391,7 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
             measured_at = Instant::now();
         }
 
-        // The commands that have arrived during the last sync all share the next sync.
+        // The commands that have arrived during the last sync share the next, up to `MAX_BATCH_BYTES`.
         let mut bytes = first.byte_len();
         batch.push(first);
         while bytes < MAX_BATCH_BYTES

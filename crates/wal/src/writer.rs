@@ -136,7 +136,7 @@ impl Writer {
     fn consume_buffer(&mut self, elapsed: Duration) {
         self.shared.counters.record_sync(elapsed);
 
-        // This batch replaces the third entry, so that the third entry is always the latest batch.
+        // The first two entries stay, and the last entry is always the latest batch.
         self.recent_batches.truncate(2);
         self.recent_batches.push(WrittenBatch {
             segment: self.current().number,
