@@ -39,8 +39,10 @@ struct StorageLog<S> {
     unwritten: Vec<StoredRecord>,
     next: u64,
     first_needed: u64,
-    /// The last number of a finished write that is not reported yet, or the storage's error.
-    unreported: io::Result<Option<u64>>,
+    /// The number of the last record that is written, unless `poll_durable` has reported it.
+    unreported: Option<u64>,
+    /// The error of a failed write. A node stops then, so nothing more is written.
+    failure: Option<io::Error>,
 }
 
 impl<S: Storage> StorageLog<S> {
@@ -59,7 +61,8 @@ impl<S: Storage> StorageLog<S> {
             unwritten: Vec::new(),
             next,
             first_needed: first,
-            unreported: Ok(None),
+            unreported: None,
+            failure: None,
         };
         let records = kept.iter().map(|record| record.data.clone()).collect();
         Ok(OpenedLog { log, first_lsn: Lsn(first), records })
@@ -74,21 +77,24 @@ impl<S: Storage> Log for StorageLog<S> {
 
     fn submit(&mut self) {
         let records = std::mem::take(&mut self.unwritten);
-        if let Some(last) = records.last()
-            && self.unreported.is_ok()
-        {
-            let written = self.storage.write(&records, self.first_needed);
-            self.unreported = written.map(|()| Some(last.number));
+        let Some(last) = records.last() else { return };
+        if self.failure.is_some() {
+            return;
+        }
+
+        match self.storage.write(&records, self.first_needed) {
+            Ok(()) => self.unreported = Some(last.number),
+            Err(error) => self.failure = Some(error),
         }
     }
 
     fn poll_durable(&mut self, _: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
-        match &mut self.unreported {
-            Ok(unreported) => match unreported.take() {
-                Some(last) => Poll::Ready(Ok(Lsn(last))),
-                None => Poll::Pending,
-            },
-            Err(error) => Poll::Ready(Err(io::Error::other(error.to_string()))),
+        if let Some(error) = &self.failure {
+            return Poll::Ready(Err(io::Error::other(error.to_string())));
+        }
+        match self.unreported.take() {
+            Some(last) => Poll::Ready(Ok(Lsn(last))),
+            None => Poll::Pending,
         }
     }
 

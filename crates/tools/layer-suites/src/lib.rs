@@ -75,7 +75,7 @@ pub fn b(text: &str) -> bytes::Bytes {
 ///
 /// # Panics
 ///
-/// Also if a variant has no sample, or a sample changes in a round trip.
+/// If an encoding is not canonical, a variant has no sample, or a sample changes in a round trip.
 #[cfg(feature = "paxosrsm")]
 pub fn add_messages<T: paxosrsm::Codec + std::fmt::Debug + PartialEq>(
     golden: &mut simulator::Golden,

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     ShardId,
     client::{Error, UnusedId, lock},
-    command::{Query, QueryResult},
+    command::{Query, QueryResult, TxnStart},
     request::{ShardReply, ShardRequest},
     txn::{ReadResult, TxnId},
 };
@@ -108,7 +108,8 @@ impl Inner {
 
             // The leader has locked nothing, and its reply has told the client how slow its clock is.
             // The corrected timestamp is final too.
-            *lock(&self.start) = self.client.corrected(start).timestamp.into();
+            let timestamp = self.client.corrected(start).timestamp;
+            *lock(&self.start) = TxnStart { timestamp, should_check: false };
         }
         drop(clock_check);
 
@@ -133,21 +134,26 @@ impl Inner {
     /// `a` again shows the change without the log entry that a failed commit would cost.
     pub(super) fn relock(&self) -> BoxFuture<'_, Result<Relocked, Error>> {
         Box::pin(async move {
-            let has_waited = std::mem::take(&mut lock(&self.state).has_waited_with_locks);
-            if !has_waited {
-                return Ok(Relocked::Unchanged);
-            }
-            let Some(id) = lock(&self.state).id() else { return Ok(Relocked::Unchanged) };
+            let keys: Vec<Bytes>;
+            let id = {
+                let mut state = lock(&self.state);
+                if !state.has_waited_with_locks {
+                    return Ok(Relocked::Unchanged);
+                }
+                state.has_waited_with_locks = false;
+                keys = state.locked_keys.iter().cloned().collect();
+                state.id()
+            };
+            let Some(id) = id else { return Ok(Relocked::Unchanged) };
 
-            let keys: Vec<Bytes> = lock(&self.state).locked_keys.iter().cloned().collect();
             let groups = self.keys_by_group(&keys).await?;
             let sent_at = self.client.now();
             let requests =
                 groups.into_iter().map(|(shards, keys)| self.relock_in_group(id, shards, keys));
             let fresh_reads = join_all(requests).await;
 
-            // These requests may have waited too. If the closure runs again with the same locks, the
-            // next attempt must then repeat this check.
+            // These requests may have waited too. If `Client::run` begins another attempt with the
+            // same locks, that attempt must then repeat this check.
             let mut state = lock(&self.state);
             state.has_waited_with_locks = self.client.now().since(sent_at) > LOCK_WAIT_THRESHOLD;
             Ok(state.replace_changed_reads(fresh_reads.into_iter().flatten()))

@@ -112,8 +112,10 @@ pub(crate) fn check_start(now: Now, waiter: &Waiter) -> Option<Bytes> {
     })
 }
 
-/// Returns the time for a command that sets a deadline (use 3). With the time 0, the command is logged
-/// and aborts, unless an earlier attempt was applied.
+/// Returns the time for a command that sets a key's deadline (use 3), or 0 if no deadline can be set.
+///
+/// The leader cannot simply refuse such a command, because an earlier attempt of the command may have been
+/// applied. So the command is logged with the time 0, and aborts unless it is such a retry.
 pub(crate) fn leader_time(cx: &Context<'_>) -> Timestamp {
     // This layer only stores deadlines. With no layer above it, the key would never expire.
     let can_expire = cx.participant.group.top_layer() > LAYER;
