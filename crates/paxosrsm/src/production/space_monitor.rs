@@ -83,9 +83,18 @@ async fn report<Q, R>(
     let is_memory_full = memory.is_some_and(|memory| memory.headroom() == 0);
     let mut limit = is_memory_full.then_some("memory");
 
-    // Each replica gets an equal share of the disk, as far as its own quota allows.
     let spaces: Vec<Space> = replicas.iter().map(|replica| replica.wal.space()).collect();
     let all_on_disk = disk_headroom(Space::of_shared_disk(&spaces), total_bytes);
+
+    // An idle log measures too rarely to notice, before writes are refused, that another replica has
+    // freed space.
+    if all_on_disk == 0 && replicas.len() > 1 {
+        for replica in replicas.iter() {
+            replica.wal.refresh_space();
+        }
+    }
+
+    // Each replica gets an equal share of the disk, as far as its own quota allows.
     for (replica, state_bytes) in replicas.iter().zip(sizes) {
         let on_disk = all_on_disk.div_ceil(replicas.len() as u64);
         let quota_bytes = if may_overfill { u64::MAX } else { replica.quota_bytes };

@@ -31,31 +31,40 @@ pub struct Space {
     pub available_bytes: u64,
     /// The total size of the finished snapshots.
     pub snapshot_bytes: u64,
+    /// The total size of the unfinished snapshots.
+    pub unfinished_bytes: u64,
     /// The size of the log's reserve.
     pub reserve_bytes: u64,
 }
 
 impl Space {
     /// The space of a disk that cannot be measured.
-    pub const UNLIMITED: Self =
-        Self { available_bytes: u64::MAX, snapshot_bytes: 0, reserve_bytes: 0 };
+    pub const UNLIMITED: Self = Self {
+        available_bytes: u64::MAX,
+        snapshot_bytes: 0,
+        unfinished_bytes: 0,
+        reserve_bytes: 0,
+    };
 
     /// Combines the measurements of several logs whose directories are on the same disk.
     ///
-    /// Each log has counted the same free bytes, and has subtracted only its own reserve.
+    /// Each log has counted the same free bytes, but has added only its own unfinished snapshots, and
+    /// has subtracted only its own reserve.
     #[must_use]
     pub fn of_shared_disk(spaces: &[Self]) -> Self {
-        let Some(least) = spaces.iter().min_by_key(|space| space.available_bytes) else {
-            return Self::UNLIMITED;
-        };
-
+        let snapshot_bytes: u64 = spaces.iter().map(|space| space.snapshot_bytes).sum();
+        let unfinished_bytes: u64 = spaces.iter().map(|space| space.unfinished_bytes).sum();
         let reserve_bytes: u64 = spaces.iter().map(|space| space.reserve_bytes).sum();
-        let other_reserves = reserve_bytes - least.reserve_bytes;
-        Self {
-            available_bytes: least.available_bytes.saturating_sub(other_reserves),
-            snapshot_bytes: spaces.iter().map(|space| space.snapshot_bytes).sum(),
-            reserve_bytes,
+
+        // The logs have measured at different times, so the smallest result counts.
+        let mut available_bytes = u64::MAX;
+        for space in spaces {
+            let other_unfinished = unfinished_bytes - space.unfinished_bytes;
+            let other_reserves = reserve_bytes - space.reserve_bytes;
+            let credited = space.available_bytes.saturating_add(other_unfinished);
+            available_bytes = available_bytes.min(credited.saturating_sub(other_reserves));
         }
+        Self { available_bytes, snapshot_bytes, unfinished_bytes, reserve_bytes }
     }
 
     /// Computes the space. `live_bytes` is the total size of the segments in use, and
@@ -88,7 +97,7 @@ impl Space {
         // and a quarter of a segment for logging deletes.
         let reserve_bytes = 2 * segment_bytes + segment_bytes / 4;
         let available_bytes = unused_bytes.saturating_sub(reserve_bytes);
-        Self { available_bytes, snapshot_bytes, reserve_bytes }
+        Self { available_bytes, snapshot_bytes, unfinished_bytes, reserve_bytes }
     }
 }
 

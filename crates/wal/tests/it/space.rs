@@ -88,13 +88,33 @@ fn restart_needs_no_free_space() {
 
 #[test]
 fn logs_on_one_disk_count_all_their_reserves_and_snapshots() {
-    let first = Space { available_bytes: 1000, snapshot_bytes: 10, reserve_bytes: 100 };
-    let second = Space { available_bytes: 900, snapshot_bytes: 20, reserve_bytes: 200 };
+    let first = Space {
+        available_bytes: 1000,
+        snapshot_bytes: 10,
+        unfinished_bytes: 0,
+        reserve_bytes: 100,
+    };
+    let second =
+        Space { available_bytes: 900, snapshot_bytes: 20, unfinished_bytes: 0, reserve_bytes: 200 };
     assert_eq!(Space::of_shared_disk(&[first]), first);
     assert_eq!(
         Space::of_shared_disk(&[first, second]),
-        Space { available_bytes: 800, snapshot_bytes: 30, reserve_bytes: 300 }
+        Space { available_bytes: 800, snapshot_bytes: 30, unfinished_bytes: 0, reserve_bytes: 300 }
     );
+}
+
+#[test]
+fn unfinished_snapshot_takes_no_space_from_other_logs() {
+    let before =
+        Space { available_bytes: 1000, snapshot_bytes: 0, unfinished_bytes: 0, reserve_bytes: 100 };
+    let writing = Space { unfinished_bytes: 300, ..before };
+    let other = Space { available_bytes: 700, ..before };
+    assert_eq!(Space::of_shared_disk(&[writing]), writing);
+
+    // The other log may have measured before the snapshot began.
+    for spaces in [[before, before], [writing, other], [other, writing], [writing, before]] {
+        assert_eq!(Space::of_shared_disk(&spaces).available_bytes, 900, "{spaces:?}");
+    }
 }
 
 #[test]
