@@ -205,7 +205,8 @@ pub(crate) fn replica_of_start(path: &Path) -> Option<(PathBuf, GroupId)> {
 
 /// Returns the node's directory and the group, if `path` is a replica's subdirectory of `synod serve`.
 pub(crate) fn replica_of_groups(path: &Path) -> Option<(PathBuf, GroupId)> {
-    split_replica_path(path).filter(|(parent, _)| is_of_groups(parent))
+    split_replica_path(path)
+        .filter(|(parent, group)| matches!(group, GroupId::Shards(_)) && is_of_groups(parent))
 }
 
 /// Returns the parent of `path` and the group, if `path` is named like a replica's subdirectory.

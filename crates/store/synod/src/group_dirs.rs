@@ -23,7 +23,7 @@ use cluster::{
 };
 use protocol::{Gid, NodeId};
 use wal::{
-    NodeStorage, OpenError,
+    NodeStorage, OpenError, RealDisk,
     directory::{ClusterFile, DiskIdentity, IDENTITY_FILE, check_versions, write_atomically},
 };
 
@@ -99,18 +99,31 @@ pub(crate) struct GroupDirs {
     /// The subdirectories of the groups that have not removed this node.
     hosted: BTreeMap<Gid, DataDir>,
     removed: BTreeSet<Gid>,
+    /// The subdirectories of `removed` that still exist.
+    to_delete: Vec<DataDir>,
 }
 
 impl GroupDirs {
+    fn new(node: NodeId, saved: GroupList) -> Self {
+        let removed = saved.removed.clone();
+        Self { node, saved, hosted: BTreeMap::new(), removed, to_delete: Vec::new() }
+    }
+
     /// Checks that `root` holds no node yet. Changes nothing.
     pub(crate) fn of_new_node(root: &DataDir, node: NodeId) -> Result<Self, CliError> {
         check_has_no_log(root)?;
         let saved = GroupList::read(&root.path)?;
-        if let Some(group) = known_groups(root, &saved)?.first() {
-            let file = directory_name(GroupId::Shards(*group));
-            return Err(OpenError::AlreadyInitialized { dir: root.disk.location(), file }.into());
+        for group in known_groups(root, &saved)? {
+            // An empty subdirectory may be a mount point.
+            let disk = RealDisk::read_only(&replica_path(&root.path, group));
+            let is_empty = matches!(DiskIdentity::peek(&disk), Err(OpenError::Empty { .. }));
+            if saved.hosted.contains(&group) || !is_empty {
+                let dir = root.disk.location();
+                let file = directory_name(GroupId::Shards(group));
+                return Err(OpenError::AlreadyInitialized { dir, file }.into());
+            }
         }
-        Ok(Self { node, saved, hosted: BTreeMap::new(), removed: BTreeSet::new() })
+        Ok(Self::new(node, saved))
     }
 
     /// Locks the subdirectories in `root`, and checks that `node` may start there with `groups`.
@@ -121,18 +134,21 @@ impl GroupDirs {
         groups: &BTreeSet<Gid>,
     ) -> Result<Self, CliError> {
         check_has_no_log(root)?;
-        let saved = GroupList::read(&root.path)?;
-        let known = known_groups(root, &saved)?;
-        if known.is_empty() {
-            return Err(OpenError::Empty { dir: root.disk.location() }.into());
+        let mut dirs = Self::new(node, GroupList::read(&root.path)?);
+        for &group in &dirs.saved.removed {
+            let path = replica_path(&root.path, group);
+            if path.is_dir() {
+                dirs.to_delete.push(lock_removed_replica(&path, node, group)?);
+            }
         }
 
-        let mut dirs =
-            Self { node, removed: saved.removed.clone(), hosted: BTreeMap::new(), saved };
-        for group in known {
-            let Some((dir, file)) = dirs.lock_replica(root, group)? else { continue };
+        let mut has_replica = false;
+        for group in known_groups(root, &dirs.saved)? {
+            let Some((dir, file)) = dirs.lock_replica(root, group, groups)? else { continue };
+            has_replica = true;
             if file.is_removed() {
                 dirs.removed.insert(group);
+                dirs.to_delete.push(dir);
                 continue;
             }
             if file.is_used() && !groups.contains(&group) {
@@ -142,7 +158,15 @@ impl GroupDirs {
                 );
                 return Err(CliError::new(Exit::Environment, message));
             }
-            dirs.hosted.insert(group, dir);
+            // An unlisted subdirectory may lack its cluster file. Only `open` completes it.
+            if groups.contains(&group) || dirs.saved.hosted.contains(&group) {
+                dirs.hosted.insert(group, dir);
+            }
+        }
+
+        // Empty subdirectories may be all that is left of a node that has voted.
+        if !has_replica && dirs.saved.hosted.is_empty() {
+            return Err(OpenError::Empty { dir: root.disk.location() }.into());
         }
 
         // The files of the node's last replica stay, since its group may be recovered from them.
@@ -153,11 +177,13 @@ impl GroupDirs {
     }
 
     /// Locks the subdirectory of `group`, and checks whose it is. Returns `None` if an earlier start
-    /// has ended before it created any file there.
+    /// has ended before it created any file there, or before it created the identity of a group that
+    /// is not among `groups`.
     fn lock_replica(
         &self,
         root: &DataDir,
         group: Gid,
+        groups: &BTreeSet<Gid>,
     ) -> Result<Option<(DataDir, ClusterFile)>, CliError> {
         let path = replica_path(&root.path, group);
         let is_listed = self.saved.hosted.contains(&group);
@@ -169,6 +195,12 @@ impl GroupDirs {
         let identity = match DiskIdentity::peek(&*dir.disk) {
             Err(OpenError::Empty { .. }) if is_listed => return Err(lost_replica_error(&path)),
             Err(OpenError::Empty { .. }) => return Ok(None),
+            Err(OpenError::PartiallyInitialized { .. }) if self.is_new_group(group, &dir) => {
+                if groups.contains(&group) {
+                    return Err(unfinished_replica_error(&path));
+                }
+                return Ok(None);
+            }
             result => result?,
         };
         if identity.node != self.node {
@@ -191,6 +223,15 @@ impl GroupDirs {
         Ok(Some((dir, file)))
     }
 
+    /// Returns whether the replica of `group` in `dir` has never sent anything, because the node has a
+    /// list that lacks the group. The cluster file must agree, since the list may be an old copy.
+    fn is_new_group(&self, group: Gid, dir: &DataDir) -> bool {
+        let file = ClusterFile::open_without_identity(Arc::clone(&dir.disk), self.node);
+        !self.saved.hosted.is_empty()
+            && !self.saved.hosted.contains(&group)
+            && file.is_ok_and(|file| !file.is_used())
+    }
+
     /// Opens the storage of each of `groups` that has not removed the node. A new group first gets its
     /// subdirectory.
     pub(crate) fn open(
@@ -198,6 +239,14 @@ impl GroupDirs {
         root: &DataDir,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<NodeStorage>, CliError> {
+        // On a full disk, the other logs and the list may need this space. The node's last replica
+        // keeps its snapshots until a new one has started.
+        if !self.hosted.is_empty() {
+            for dir in &self.to_delete {
+                delete_snapshots(dir);
+            }
+        }
+
         let mut storages = Vec::new();
         for &group in groups.difference(&self.removed) {
             let dir = match self.hosted.entry(group) {
@@ -239,9 +288,9 @@ impl GroupDirs {
             source,
         })?;
 
-        for group in &self.removed {
+        for dir in self.to_delete.drain(..) {
             // The next start tries again.
-            let _ = fs::remove_dir_all(replica_path(&root.path, *group));
+            let _ = fs::remove_dir_all(&dir.path);
         }
         Ok(())
     }
@@ -264,6 +313,34 @@ fn known_groups(root: &DataDir, list: &GroupList) -> Result<BTreeSet<Gid>, CliEr
     Ok(&groups - &list.removed)
 }
 
+/// Locks the subdirectory of a group that the list names as removed, and checks that the replica agrees.
+/// The list has no owner and no checksum, so it may be another node's.
+fn lock_removed_replica(path: &Path, node: NodeId, group: Gid) -> Result<DataDir, CliError> {
+    // An interrupted deletion may have left any of the files.
+    let dir = DataDir::open(path)?;
+    let file = ClusterFile::open_without_identity(Arc::clone(&dir.disk), node)?;
+    file.check_group(group)?;
+
+    if file.exists() && !file.is_removed() {
+        let message = format!(
+            "the file {GROUPS_FILE} lists {group} as removed, but the replica in {} has not been \
+             removed: put this node's own file {GROUPS_FILE} back",
+            path.display()
+        );
+        return Err(CliError::new(Exit::Environment, message));
+    }
+    Ok(dir)
+}
+
+/// Deletes the snapshots of a removed replica. Those that remain go with the subdirectory.
+fn delete_snapshots(dir: &DataDir) {
+    for name in dir.disk.list().unwrap_or_default() {
+        if name.starts_with("snap-") {
+            let _ = dir.disk.remove(&name);
+        }
+    }
+}
+
 /// Fails if `root` itself holds the files of a replica.
 fn check_has_no_log(root: &DataDir) -> Result<(), CliError> {
     check_versions(&*root.disk)?;
@@ -275,6 +352,15 @@ fn check_has_no_log(root: &DataDir) -> Result<(), CliError> {
         root.path.display()
     );
     Err(CliError::new(Exit::Environment, message))
+}
+
+fn unfinished_replica_error(path: &Path) -> CliError {
+    let message = format!(
+        "an earlier start has not finished creating {}, and its replica has never run: it is safe to \
+         delete that subdirectory; do so, and start again with the same line",
+        path.display()
+    );
+    CliError::new(Exit::Environment, message)
 }
 
 fn lost_replica_error(path: &Path) -> CliError {

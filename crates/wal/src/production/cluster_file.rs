@@ -57,10 +57,25 @@ impl ClusterFile {
     ///
     /// If the file is corrupt, has another owner, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, node: NodeId, id: DiskId) -> Result<Self, OpenError> {
+        Self::load(disk, node, Some(id))
+    }
+
+    /// Reads the file of `node`, if there is one, from a directory that may have lost its identity.
+    /// The file may belong to any disk, so use the result only for reading.
+    ///
+    /// # Errors
+    ///
+    /// If the file is corrupt, belongs to another node, or cannot be read.
+    pub fn open_without_identity(disk: Arc<dyn Disk>, node: NodeId) -> Result<Self, OpenError> {
+        Self::load(disk, node, None)
+    }
+
+    /// Reads the file, and checks that it belongs to `node`, and to the disk `id` if that is known.
+    fn load(disk: Arc<dyn Disk>, node: NodeId, id: Option<DiskId>) -> Result<Self, OpenError> {
         let dir = disk.location();
-        let owner = Owner { node, disk: id };
         let bytes = match read_file(&*disk, CLUSTER_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let owner = Owner { node, disk: id.unwrap_or_default() };
                 return Ok(Self { disk, owner, contents: Mutex::new(None) });
             }
             result => result.map_err(OpenError::io(&dir, "read the cluster file"))?,
@@ -75,6 +90,7 @@ impl ClusterFile {
         };
 
         let (found, contents): (Owner, Contents) = record::decode(body)?;
+        let owner = Owner { node, disk: id.unwrap_or(found.disk) };
         if found != owner {
             return Err(OpenError::WrongOwner {
                 dir,

@@ -1,7 +1,11 @@
 //! `synod serve`: runs a node of one layer, to study it. The members of its group are fixed.
 //!
-//! A start that fails changes nothing. It checks the flags, the directory and the address before it
-//! opens the log, and claims the directory only once the server listens.
+//! A start checks the flags, the directory and the address before it opens the log, and claims the
+//! directory only once the server listens. So a start that fails leaves no new node.
+//!
+//! With `--groups` there is one exception: if the disk fails during the claim, the new subdirectories
+//! stay, and the next start needs no `--bootstrap`. A failed start may also have deleted the snapshots
+//! of a removed replica, or given the node's cluster id to a replica that had none.
 
 use std::{
     collections::BTreeSet, convert::Infallible, io, net::SocketAddr, path::PathBuf, time::Duration,

@@ -62,6 +62,11 @@ impl Node {
         fs::rename(self.path(from), self.path(to)).unwrap();
     }
 
+    /// Creates the subdirectory of a new group, as far as its identity file.
+    fn init_subdirectory(&self, name: &str) {
+        NodeStorage::init(&self.path(name), NodeId(1), &wal::Config::default()).unwrap();
+    }
+
     /// Does to the replica's files what the replica does when its group removes it.
     fn note_removed(&self, group: u32) {
         let disk = RealDisk::open(&self.path(&format!("group-{group}"))).unwrap();
@@ -152,8 +157,94 @@ fn removed_replica_is_deleted_unless_it_is_the_last() {
     }
 
     node.note_removed(1);
+    let snapshot = node.path("group-1/snap-00000000000000000001");
+    fs::write(&snapshot, "").unwrap();
     assert_ok(&node.host.run(&node.line("1,2")));
+    assert!(snapshot.exists());
     assert!(node.path("group-1/identity").exists());
+}
+
+#[test]
+fn empty_subdirectory_is_not_a_node() {
+    let node = Node { host: TestCluster::unstarted(Topology::Kv) };
+    fs::create_dir_all(node.path("group-1")).unwrap();
+    node.assert_refused("1", "holds no node yet");
+}
+
+#[test]
+fn bootstrap_accepts_only_empty_subdirectories() {
+    let node = Node { host: TestCluster::unstarted(Topology::Kv) };
+    fs::create_dir_all(node.path("group-1")).unwrap();
+    node.init_subdirectory("group-2");
+    node.assert_refused("1 --bootstrap", "already holds a node (group-2)");
+
+    fs::remove_dir_all(node.path("group-2")).unwrap();
+    node.run_until_used("1 --bootstrap", &[]);
+}
+
+#[test]
+fn new_group_without_a_cluster_file_can_be_left_out_and_added_later() {
+    let node = Node::with_two_groups();
+    node.init_subdirectory("group-3");
+    node.run_until_used("1,2", &[]);
+    assert_eq!(fs::read_to_string(node.path("groups")).unwrap(), "1\n2\n");
+
+    node.run_until_used("1,2,3", &[3]);
+}
+
+#[test]
+fn new_group_without_an_identity_does_not_stop_the_others() {
+    let node = Node::with_two_groups();
+    node.init_subdirectory("group-3");
+    fs::remove_file(node.path("group-3/identity")).unwrap();
+    node.assert_refused("1,2,3", "it is safe to delete");
+    node.run_until_used("1,2", &[]);
+
+    // A replica that has had records is not new, even if the list lacks it.
+    fs::write(node.path("groups"), "1\n").unwrap();
+    fs::remove_file(node.path("group-2/identity")).unwrap();
+    for groups in ["1", "1,2"] {
+        node.assert_refused(groups, "partially initialized");
+    }
+}
+
+#[test]
+fn list_alone_does_not_delete_a_replica() {
+    let node = Node::with_two_groups();
+    fs::write(node.path("groups"), "1\n2 removed\n").unwrap();
+    node.assert_refused("1,2", "has not been removed");
+    node.rename("group-2/identity", "saved");
+    node.assert_refused("1,2", "has not been removed");
+    node.rename("saved", "group-2/identity");
+
+    node.note_removed(2);
+    node.rename("group-2", "group-3");
+    fs::write(node.path("groups"), "1\n3 removed\n").unwrap();
+    node.assert_refused("1", "belongs to group 2, not to group 3");
+}
+
+#[test]
+fn interrupted_deletion_is_completed() {
+    for deleted in ["group-2/identity", "group-2/cluster"] {
+        let node = Node::with_two_groups();
+        node.note_removed(2);
+        fs::write(node.path("groups"), "1\n2 removed\n").unwrap();
+        fs::remove_file(node.path(deleted)).unwrap();
+
+        node.run_until_used("1,2", &[]);
+        assert!(!node.path("group-2").exists(), "without {deleted}");
+    }
+}
+
+#[test]
+fn shardmaster_may_use_a_subdirectory_of_its_name() {
+    let node = Node::with_two_groups();
+    fs::create_dir(node.path("shardmaster")).unwrap();
+
+    let addr = node.host.addr(NODES[0]);
+    let line =
+        format!("serve shardmaster --id 9 --peers 9={addr} --data data/shardmaster --bootstrap");
+    BackgroundProcess::start(&mut node.host.command(&line)).wait_for_output("is listening on");
 }
 
 #[test]
