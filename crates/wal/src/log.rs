@@ -294,15 +294,6 @@ impl Wal {
         *lock(&self.shared.space)
     }
 
-    /// Wakes an idle writer thread, which then repeats its measurement of the disk if that is older
-    /// than [`SPACE_INTERVAL`]. Does not wait for the result.
-    pub fn refresh_space(&self) {
-        if let WriterHandle::Thread(_) = self.handle {
-            // A writer whose queue is full is awake.
-            let _ = self.try_send(WriterCommand::FlushMark);
-        }
-    }
-
     /// Starts a new segment even if the current one is not full. For tests and tools.
     pub fn rotate(&self) {
         self.send(WriterCommand::Rotate);

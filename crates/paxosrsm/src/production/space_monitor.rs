@@ -86,14 +86,6 @@ async fn report<Q, R>(
     let spaces: Vec<Space> = replicas.iter().map(|replica| replica.wal.space()).collect();
     let all_on_disk = disk_headroom(Space::of_shared_disk(&spaces), total_bytes);
 
-    // An idle log measures too rarely to notice, before writes are refused, that another replica has
-    // freed space.
-    if all_on_disk == 0 && replicas.len() > 1 {
-        for replica in replicas.iter() {
-            replica.wal.refresh_space();
-        }
-    }
-
     // Each replica gets an equal share of the disk, as far as its own quota allows.
     for (replica, state_bytes) in replicas.iter().zip(sizes) {
         let on_disk = all_on_disk.div_ceil(replicas.len() as u64);

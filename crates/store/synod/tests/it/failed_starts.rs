@@ -1,4 +1,4 @@
-//! A start that fails changes nothing, and its error names the cause.
+//! A start that fails leaves no new node, and its error names the cause.
 
 use std::{
     collections::BTreeMap,
