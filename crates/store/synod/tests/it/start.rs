@@ -422,7 +422,7 @@ fn offline_tools_read_each_replica() {
         let reports = json_lines(&host.run_ok("wal verify data-1 -o json"));
         assert_eq!(reports.len(), 4);
         assert_eq!(reports[0]["dir"], "data-1/group-1");
-        reports[0]["streams"][0]["snapshots"].clone()
+        reports[0]["snapshots"].clone()
     };
     wait_until("the group has a snapshot", || snapshots()[0]["state"] == "intact");
     host.run_ok("lock with name -- true");
