@@ -581,9 +581,10 @@ fn serve_peers<E: ConsensusEngine>(
             let handle = handle.ok_or_else(net::no_such_group)?;
             let stopped = |_| net::no_such_group();
             Ok(match admitted {
-                Ok((None, request)) => {
-                    Charged(handle.request(peer, request).await.map_err(stopped)?, None)
-                }
+                Ok((None, request)) => Charged {
+                    reply: handle.request(peer, request).await.map_err(stopped)?,
+                    charge: None,
+                },
                 Ok((Some(mut admitted), request)) => {
                     let reply = admitted.send(&handle, peer, request).await.map_err(stopped)?;
                     admitted.finish(reply).await

@@ -142,7 +142,8 @@ impl Connections {
                 break;
             }
         }
-        Err(retries.give_up(false))
+        let may_have_applied = false;
+        Err(retries.give_up(may_have_applied))
     }
 
     /// Returns connections to a group at the addresses listed in `map`.

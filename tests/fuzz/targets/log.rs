@@ -133,7 +133,8 @@ fn init() {
         append(&mut storage, Lsn(lsn));
         let seed = to_input(&*disk);
         let opened = NodeStorage::open_on(directory(&seed), ME, CONFIG).expect("the seed is valid");
-        assert_eq!(opened.recovered.0.0 + opened.recovered.1.len() as u64, lsn + 1);
+        let (first_lsn, records) = &opened.recovered;
+        assert_eq!(first_lsn.0 + records.len() as u64, lsn + 1);
         seeds.push(seed);
         storage.wal.as_ref().unwrap().rotate();
         storage.log.truncate_prefix(Lsn(lsn));

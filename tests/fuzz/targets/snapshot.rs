@@ -50,7 +50,8 @@ fn read_file(file: &[u8]) {
     _ = wal::directory::check_versions(&*disk);
     let store = SnapshotStore::new(disk);
     let newest = store.newest(Restored::<Kv>::read);
-    let streamed = store.open(INDEX).and_then(|mut payload| io::copy(&mut payload, &mut io::sink()));
+    let streamed =
+        store.open(INDEX).and_then(|mut payload| io::copy(&mut payload, &mut io::sink()));
     if newest.is_ok_and(|newest| newest.snapshot.is_some()) {
         streamed.expect("an intact file can also be read as a stream");
     }

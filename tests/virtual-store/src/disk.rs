@@ -218,7 +218,8 @@ impl Storage for Volume {
 
         let wal = replica.wal.clone().expect("a log on disk");
         let device = Arc::clone(&self.device);
-        let next = replica.recovered.0.0 + replica.recovered.1.len() as u64;
+        let (first_lsn, records) = &replica.recovered;
+        let next = first_lsn.0 + records.len() as u64;
         let log = Box::new(VirtualLog {
             wal,
             batched,

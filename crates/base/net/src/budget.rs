@@ -140,10 +140,15 @@ impl Drop for Charge {
 }
 
 /// A reply that keeps its charge until the server writes it. It has the encoding of the reply alone.
-pub struct Charged<R>(pub R, pub Option<Charge>);
+pub struct Charged<R> {
+    /// The only part that is sent.
+    pub reply: R,
+    /// `None` if the reply does not count toward the budget.
+    pub charge: Option<Charge>,
+}
 
 impl<R: Serialize> Serialize for Charged<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(serializer)
+        self.reply.serialize(serializer)
     }
 }

@@ -123,7 +123,7 @@ impl Refused {
             // Boxed, so that this rare wait does not enlarge the future of every request.
             Box::pin(sleep(self.0)).await;
         }
-        Charged(Reply::Error(RequestError::Busy), None)
+        Charged { reply: Reply::Error(RequestError::Busy), charge: None }
     }
 }
 
@@ -162,16 +162,16 @@ impl Admitted {
     fn charge_reply<R>(self, reply: Reply<R>) -> Result<Charged<Reply<R>>, Refused> {
         let bytes = if let Reply::Done(done) = &reply { done.bytes.len() } else { 0 };
         if bytes <= OVERHEAD_BYTES {
-            return Ok(Charged(reply, self.charge));
+            return Ok(Charged { reply, charge: self.charge });
         }
 
         match self.budget.budget.try_charge(Pool::Replies, bytes, || self.is_from_node) {
             // This is not delayed, because a state machine may keep a large response only briefly.
             None if self.is_command => {
-                Ok(Charged(Reply::Error(RequestError::OutcomeUnknown), None))
+                Ok(Charged { reply: Reply::Error(RequestError::OutcomeUnknown), charge: None })
             }
             None => Err(self.budget.refuse(bytes, self.bytes)),
-            charge => Ok(Charged(reply, charge)),
+            charge => Ok(Charged { reply, charge }),
         }
     }
 }

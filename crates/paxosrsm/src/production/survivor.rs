@@ -97,8 +97,8 @@ impl<M: StateMachine> Survivor<M> {
         let mut membership = None;
         let mut addresses = BTreeMap::new();
         let mut is_older_copy = false;
-        let records = (storage.recovered.0, std::mem::take(&mut storage.recovered.1));
-        let replayed = record::replay(records, |records| {
+        let (first_lsn, encoded) = &mut storage.recovered;
+        let replayed = record::replay((*first_lsn, std::mem::take(encoded)), |records| {
             agreement::recover(records.filter_map(|(_, record)| {
                 match record {
                     NodeRecord::Agreement(record) => return Some(record),

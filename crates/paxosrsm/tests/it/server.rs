@@ -40,7 +40,8 @@ async fn open(
         let mut bytes = Vec::new();
         protocol::record::encode(&record, &mut bytes);
         storage.log.append(&bytes);
-        storage.recovered.1.push(bytes);
+        let (_, recovered) = &mut storage.recovered;
+        recovered.push(bytes);
     }
     storage.cluster.save_id(protocol::ClusterId(CLUSTER)).expect("the id is saved");
     let builder = paxosrsm::Server::builder(ME, members)

@@ -66,10 +66,8 @@ impl PbRunner {
         this
     }
 
-    fn start(&mut self, server: u16, is_durable: bool) {
-        let config = Config::new(NodeId(server), format!("h{server}"));
-        let config = if is_durable { config.durable() } else { config };
-        self.runner.start_node(NodeId(server), |records| Node::recover_server(config, records));
+    fn start(&mut self, config: Config) {
+        self.runner.start_node(config.me, |records| Node::recover_server(config, records));
         self.run_until_idle();
     }
 
@@ -168,8 +166,8 @@ impl PbRunner {
                 self.run_until_idle();
             }
             "status" => self.print_status(),
-            "start" => self.start(next_number()?, false),
-            "start-durable" => self.start(next_number()?, true),
+            "start" => self.start(server_config(next_number()?)),
+            "start-durable" => self.start(server_config(next_number()?).durable()),
             "wait" => {
                 for _ in 0..next_number()? / 10 {
                     self.runner.wake(SERVICE_NODE, Duration::from_millis(10));
@@ -326,6 +324,10 @@ impl Runner for PbRunner {
         self.run_command(command)?;
         Ok(abbreviate(&self.runner.take_output()))
     }
+}
+
+fn server_config(server: u16) -> Config {
+    Config::new(NodeId(server), format!("h{server}"))
 }
 
 /// Every reason to ignore or reject a message must occur in a script, which then documents its

@@ -110,8 +110,9 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
         is_kept
     });
 
-    let is_common = |is_kept| runs.iter().filter(|run| **run == is_kept).count() >= 50;
-    let is_covered = simulator::has_few_seeds() || is_common(true) && is_common(false);
+    let kept = runs.iter().filter(|is_kept| **is_kept).count();
+    let lost = runs.len() - kept;
+    let is_covered = simulator::has_few_seeds() || (kept >= 50 && lost >= 50);
     simulator::assert_choice(is_covered, "at least 50 runs keep the key, and as many lose it");
 }
 

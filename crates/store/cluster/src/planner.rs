@@ -61,7 +61,7 @@ pub enum Step {
 pub fn plan(view: &Overview) -> Vec<Step> {
     let mut steps = Vec::new();
     if let Some(change) = next_registry_change(view) {
-        steps.push(Step::Registry(Command(view.registry.version, change)));
+        steps.push(Step::Registry(Command { version: view.registry.version, change }));
     }
 
     let sets = view.registry.sets.keys().copied();
@@ -437,7 +437,7 @@ impl fmt::Display for Step {
                 Ok(())
             }
             Self::Shardmaster(..) => f.write_str("a draining group left the sharded store"),
-            Self::Registry(Command(_, change)) => match change {
+            Self::Registry(Command { change, .. }) => match change {
                 Change::Assign(NodeId(id), gid) => write!(f, "assigned node {id} to {gid}"),
                 Change::Leave { node: NodeId(id), successor: Some(NodeId(new)), .. } => {
                     write!(f, "chose node {new} to replace node {id}")

@@ -167,7 +167,12 @@ pub enum Change {
 
 /// A [`Change`], and the version to which it applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Command(pub u64, pub Change);
+pub struct Command {
+    /// The version of the registry from which the change was planned.
+    pub version: u64,
+    /// What is to change.
+    pub change: Change,
+}
 
 /// The result of a [`Command`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,7 +200,7 @@ impl Service for Registry {
 
     const NAME: &'static str = "registry";
 
-    fn apply(&mut self, Command(version, change): Command) -> Response {
+    fn apply(&mut self, Command { version, change }: Command) -> Response {
         // Other nodes can reach the founder before it has logged the first change.
         let is_early = self.version == 0 && !matches!(change, Change::Found(_));
         if version != self.version || is_early {

@@ -278,7 +278,9 @@ impl Host {
         let Some(registry) = self.connections.read(&book, None).await else { return };
         self.adopt(&registry);
         if let Some(change) = self.correction(&registry) {
-            self.connections.submit(&book, None, &Command(registry.version, change)).await;
+            self.connections
+                .submit(&book, None, &Command { version: registry.version, change })
+                .await;
         }
     }
 }

@@ -74,7 +74,7 @@ async fn round(host: &Host, contacts: &mut Contacts) -> Round {
     // The first state of a new cluster is only in its founder's file, and has yet to be logged.
     if registry.version == 0 {
         let found = Change::Found(Box::new(host.registry.borrow().clone()));
-        connections.submit(&book, me, &Command(0, found)).await;
+        connections.submit(&book, me, &Command { version: 0, change: found }).await;
         return Round::Busy;
     }
 

@@ -83,7 +83,7 @@ async fn change_removal(
         return Ok(Reply::Removal(planned.map(|_| ())));
     };
 
-    let command = Command(view.registry.version, change);
+    let command = Command { version: view.registry.version, change };
     let result = host.connections.submit(&book, Some(host.id), &command).await;
     result.ok_or(NO_MAJORITY)?.map_err(|refusal| refusal.to_string())?;
     tracing::info!("{}, as the operator has asked", Step::Registry(command));
@@ -115,7 +115,7 @@ async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
         ));
     }
 
-    let command = Command(version, Change::Register(entry));
+    let command = Command { version, change: Change::Register(entry) };
     match host.connections.submit(&book, None, &command).await.ok_or(NO_MAJORITY)? {
         Ok(()) => {
             let registry = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?;

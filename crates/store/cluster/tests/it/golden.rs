@@ -137,7 +137,7 @@ fn registry_matches_golden_bytes() {
             "report" => Change::Report(..),
         ),
     );
-    golden.add("command", &Command(300, Change::Drop(GID)).to_bytes());
+    golden.add("command", &Command { version: 300, change: Change::Drop(GID) }.to_bytes());
     golden.section("responses");
     golden.add("done", &Response(Ok(())).to_bytes());
     for refusal in [Refusal::Outdated, Refusal::Full, Refusal::Invalid] {

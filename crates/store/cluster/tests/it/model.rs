@@ -95,7 +95,7 @@ impl Model {
     }
 
     pub fn change(&mut self, change: Change) {
-        self.registry.apply(Command(self.registry.version, change)).0.unwrap();
+        self.registry.apply(Command { version: self.registry.version, change }).0.unwrap();
     }
 
     pub fn remove(&mut self, node: NodeId) -> Result<(), RemovalRefusal> {

@@ -9,7 +9,7 @@ use crate::model::{Model, entry};
 #[track_caller]
 fn assert_refused(model: &mut Model, change: Change, refusal: Refusal) {
     let before = model.registry.clone();
-    assert_eq!(model.registry.apply(Command(before.version, change)).0, Err(refusal));
+    assert_eq!(model.registry.apply(Command { version: before.version, change }).0, Err(refusal));
     assert_eq!(model.registry, before);
 }
 
@@ -17,7 +17,7 @@ fn assert_refused(model: &mut Model, change: Change, refusal: Refusal) {
 fn registry_survives_a_snapshot_and_only_nodes_change_it() {
     let registry = Model::settled(3, "abcabca").registry;
     assert_eq!(conformance::restore(&registry.snapshot().into_bytes().into()), Some(registry));
-    let command = Command(1, Change::Register(entry(2, "b:1", "x")));
+    let command = Command { version: 1, change: Change::Register(entry(2, "b:1", "x")) };
     assert!(Registry::validate_command(Some(NodeId(1)), &command).is_ok());
     assert!(Registry::validate_command(None, &command).is_err(), "a client has changed it");
 }
@@ -35,7 +35,8 @@ fn repeated_registration_gets_the_same_id() {
 #[test]
 fn command_of_an_earlier_version_is_refused() {
     let mut model = Model::settled(3, "----");
-    let late = Command(model.registry.version, Change::Form([NodeId(4)].into()));
+    let late =
+        Command { version: model.registry.version, change: Change::Form([NodeId(4)].into()) };
     model.join("");
     assert_eq!(model.registry.apply(late).0, Err(Refusal::Outdated));
 }
@@ -82,8 +83,17 @@ fn recovered_registry_issues_no_id_that_the_lost_one_has() {
     lost.settle();
     survivor.skip_ids();
     assert!(survivor.version > lost.registry.version);
-    survivor.apply(Command(survivor.version, Change::Register(entry(99, "z:1", "")))).0.unwrap();
+    survivor
+        .apply(Command {
+            version: survivor.version,
+            change: Change::Register(entry(99, "z:1", "")),
+        })
+        .0
+        .unwrap();
     let node = survivor.node_with(DiskId(99)).unwrap();
-    survivor.apply(Command(survivor.version, Change::Form([node].into()))).0.unwrap();
+    survivor
+        .apply(Command { version: survivor.version, change: Change::Form([node].into()) })
+        .0
+        .unwrap();
     assert!(node > spares[2] && survivor.set_of(node) > lost.registry.set_of(spares[2]));
 }

@@ -71,7 +71,7 @@ async fn node_reports_its_build_after_a_downgrade() {
     let connections = connect(&simulation, &registry, identity, Gid::NONE);
     let client = paxosrsm::Client::<Registry>::with_connections(connections, 1);
     simulation.kill(3).await;
-    let report = Command(registry.version, Change::Report(node, later.clone()));
+    let report = Command { version: registry.version, change: Change::Report(node, later.clone()) };
     client.submit(report).await.unwrap().0.unwrap();
     assert_eq!(client.query(()).await.unwrap().nodes[&node].build, later);
 

@@ -185,12 +185,12 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
     let replica = Replica::new(Config::new(me), consensus, restored);
     let mut leader = Driver::new(DurableCore::new(me, replica, Lsn(0)));
-    let from_client = |is_command, bytes| {
-        let caller = Caller { node: None, role: Role::Admin };
-        Request::Unvalidated(caller, ClientRequest { is_command, bytes, membership: None })
-    };
-    let client_command = |bytes| from_client(true, bytes);
-    let client_query = |bytes| from_client(false, bytes);
+    let from_client =
+        |request| Request::Unvalidated(Caller { node: None, role: Role::Admin }, request);
+    let client_command =
+        |bytes| from_client(ClientRequest { is_command: true, bytes, membership: None });
+    let client_query =
+        |bytes| from_client(ClientRequest { is_command: false, bytes, membership: None });
 
     leader.call(None, Request::WallClock(Duration::from_secs(1)));
     leader.run_until(Time(2 * ALARM.0));

@@ -26,9 +26,8 @@ const PEER: Caller = Caller { node: Some(NodeId(1)), role: Role::Node };
 const CLIENT: Caller = Caller { node: None, role: Role::Node };
 
 /// Sends a request to a leader. Checks that an invalid one takes no log entry.
-fn send(caller: Caller, is_command: bool, bytes: &Bytes) -> Result<(), InvalidRequest> {
+fn send(caller: Caller, request: ClientRequest) -> Result<(), InvalidRequest> {
     let mut leader = Leader::new(Harness::new(1, &[1]).group(1));
-    let request = ClientRequest { is_command, bytes: bytes.clone(), membership: None };
     let invalid = match leader.0.call(None, Request::Unvalidated(caller, request)) {
         Some(Reply::Denied(denied)) => denied.into(),
         Some(Reply::Error(error)) => error.into(),
@@ -39,11 +38,11 @@ fn send(caller: Caller, is_command: bool, bytes: &Bytes) -> Result<(), InvalidRe
 }
 
 fn send_command(caller: Caller, bytes: &Bytes) -> Result<(), InvalidRequest> {
-    send(caller, true, bytes)
+    send(caller, ClientRequest { is_command: true, bytes: bytes.clone(), membership: None })
 }
 
 fn send_query(caller: Caller, bytes: &Bytes) -> Result<(), InvalidRequest> {
-    send(caller, false, bytes)
+    send(caller, ClientRequest { is_command: false, bytes: bytes.clone(), membership: None })
 }
 
 /// Returns each role, with its result for a request that needs the role `needed`.

@@ -121,8 +121,10 @@ async fn replicas_deny_privileged_requests() {
                 matches!(result, Err(CallError::Denied(denied)) if denied == Denied(needed));
             assert!(is_denied, "{role} to {service}, {request:?}: {result:?}");
         }
-        let retire =
-            registry::Command(0, registry::Change::Move(NodeId(1), "h:1".into(), "".into()));
+        let retire = registry::Command {
+            version: 0,
+            change: registry::Change::Move(NodeId(1), "h:1".into(), "".into()),
+        };
         let reply = target.call("registry", None, Request::command(retire.to_bytes())).await;
         assert_eq!(reply.unwrap(), Reply::Error(paxosrsm::RequestError::Malformed));
 

@@ -39,7 +39,8 @@ impl LayerPresenter for Txn2pc {
     fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
         let group = step.core.machine::<Machine>()?.participant()?.group();
         let serves = |shard| group.serving(shard).is_some();
-        let status = |id, shard| Some(group.serving(shard)?.attachment.status(id, false));
+        let is_expired = false;
+        let status = |id, shard| Some(group.serving(shard)?.attachment.status(id, is_expired));
 
         let clause = match Command::decode(bytes)? {
             Command::Prepare { id, body, .. } => {
