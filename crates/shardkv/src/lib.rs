@@ -44,7 +44,8 @@
 //!   take each step.
 //! - [`layer`] is for code that builds on this crate. Until then, read `Group<A>` as `Group`.
 //!
-//! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own [`Environment`].
+//! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own
+//! [`Environment`](layer::Environment).
 //! The chapter *shardkv* of Synod's book explains the design.
 
 mod attachment;
