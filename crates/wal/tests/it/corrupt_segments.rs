@@ -34,6 +34,7 @@ fn bit_flip_in_finished_segment_is_corruption() {
     let intact = log_with_several_segments();
     let names = started_segments(&intact);
     assert!(names.len() > 4);
+
     let start = SEGMENT_HEADER_LEN as u64;
     for name in &names[..names.len() - 1] {
         // Sample the bytes of about the first eight records.
@@ -71,6 +72,7 @@ fn newest_segment_zeroed_except_last_record_is_corruption() {
     wal::internals::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset)))
         .unwrap();
     let (name, offset) = last.unwrap();
+
     let file = wal::Disk::open(&disk, &name).unwrap();
     file.write_at(0, &vec![0; offset as usize]).unwrap();
     assert!(matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })));

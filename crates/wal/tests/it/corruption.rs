@@ -13,6 +13,19 @@ use super::{tiny_config, try_open_sim};
 /// Opening a log is slower than reading it, so only one trial in this many does both.
 const REOPEN_INTERVAL: usize = 50;
 
+/// How far a trial goes with a corrupted log.
+#[derive(Clone, Copy, PartialEq)]
+enum Depth {
+    Read,
+    ReadAndReopen,
+}
+
+impl Depth {
+    fn of_trial(number: usize) -> Self {
+        if number.is_multiple_of(REOPEN_INTERVAL) { Self::ReadAndReopen } else { Self::Read }
+    }
+}
+
 #[derive(Debug, PartialEq)]
 enum Outcome {
     Identical,
@@ -28,11 +41,11 @@ fn random_corruption_is_harmless_or_detected() {
         let mut rng = Rng::new(seed);
         let trials = if simulator::is_soak() { 2500 } else { 500 };
         let trial = |number| {
-            let reopen = number % REOPEN_INTERVAL == 0;
-            recover(&sample, &corrupt_randomly(&sample.files, &mut rng), reopen)
+            recover(&sample, &corrupt_randomly(&sample.files, &mut rng), Depth::of_trial(number))
         };
         (0..trials).map(trial).collect::<Vec<_>>()
     });
+
     for expected in [Outcome::Identical, Outcome::TornTail, Outcome::Rejected] {
         let count = outcomes.iter().flatten().filter(|outcome| **outcome == expected).count();
         let min_count = if simulator::is_soak() { 1000 } else { 10 };
@@ -49,8 +62,7 @@ fn bit_flip_in_any_byte_is_harmless_or_detected() {
             for offset in (0..bytes.len()).step_by(stride) {
                 let mut bytes = bytes.clone();
                 bytes[offset] ^= 1 << (offset % 8);
-                let reopen = offset % REOPEN_INTERVAL == 0;
-                recover(&sample, &Files::from([(name.clone(), bytes)]), reopen);
+                recover(&sample, &Files::from([(name.clone(), bytes)]), Depth::of_trial(offset));
             }
         }
     }
@@ -62,11 +74,14 @@ fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
     let mut pick = || files.iter().nth(below(files.len())).expect("index in range");
     let (name, original) = pick();
     let (other_name, other) = pick();
+
+    // Pick a place to damage, and a chunk of the other file that a misdirected write may put there.
     let offset = below(original.len());
     let other_offset = below(other.len());
     let unit = [1, 8, SECTOR_LEN, SECTOR_LEN][below(4)];
     let start = offset / unit * unit;
     let chunk = other[other_offset / unit * unit..].iter().take(unit * (1 + below(4)));
+
     let mut corrupted = Files::new();
     let bytes = corrupted.entry(name.clone()).or_insert(original.clone());
     match below(8) {
@@ -84,8 +99,9 @@ fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
         }
         // Two swapped sectors.
         4 => {
-            let [first, second] =
-                [(); 2].map(|()| SECTOR_LEN * below((original.len() / SECTOR_LEN).max(1)));
+            let sectors = (original.len() / SECTOR_LEN).max(1);
+            let first = SECTOR_LEN * below(sectors);
+            let second = SECTOR_LEN * below(sectors);
             for byte in 0..SECTOR_LEN.min(original.len()) {
                 bytes.swap(first + byte, second + byte);
             }
@@ -107,28 +123,34 @@ fn describe_damage(old: &[u8], new: &[u8]) -> String {
     format!("is damaged from byte {first} to byte {}", changed.next_back().unwrap_or(first))
 }
 
-/// Reads the sample log with the `corrupted` files substituted. With `reopen`, also opens it twice,
-/// which must return the same records and leave a clean log.
-fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
+/// Reads the sample log with the `corrupted` files substituted. With [`Depth::ReadAndReopen`], also
+/// opens it twice, which must return the same records and leave a clean log.
+fn recover(sample: &SampleLog, corrupted: &Files, depth: Depth) -> Outcome {
     let disk = sample.disk.synced_copy();
     simulator::begin_run();
     simulator::event!("a replica writes a log of several segments");
     for (name, bytes) in corrupted {
         simulator::event!("{name} {}", describe_damage(&sample.files[name], bytes));
         disk.remove(name).unwrap();
-        disk.create(name).and_then(|file| file.write_at(0, bytes)).unwrap();
+        disk.create(name).unwrap().write_at(0, bytes).unwrap();
     }
+
     let Ok(recovered) = read_records(&disk) else {
-        assert!(!reopen || try_open_sim(&disk, tiny_config()).is_err());
+        if depth == Depth::ReadAndReopen {
+            assert!(try_open_sim(&disk, tiny_config()).is_err());
+        }
         return Outcome::Rejected;
     };
     assert_eq!(DiskIdentity::peek(&disk).ok(), DiskIdentity::peek(&sample.disk).ok());
-    let opens = if reopen { 2 } else { 0 };
-    for _ in 0..opens {
-        let (_, reopened) = try_open_sim(&disk, tiny_config()).expect("open log");
-        simulator::assert_same!(reopened, recovered);
-        assert_eq!(verify(&disk).unwrap().verdict, Integrity::Clean);
+
+    if depth == Depth::ReadAndReopen {
+        for _ in 0..2 {
+            let (_, reopened) = try_open_sim(&disk, tiny_config()).expect("open log");
+            simulator::assert_same!(reopened, recovered);
+            assert_eq!(verify(&disk).unwrap().verdict, Integrity::Clean);
+        }
     }
+
     if recovered == sample.expected {
         return Outcome::Identical;
     }

@@ -8,10 +8,10 @@ use protocol::{Log, Lsn, Rng};
 use simulator::event;
 use wal::await_durable;
 use wal::internals::read_records;
-use wal::internals::{DiskFault, DiskOp, FaultKind};
+use wal::internals::{DiskOp, FaultKind};
 use wal::{Config, FileLog, OpenError, Recovered, SimDisk};
 
-use super::{open_sim, tiny_config, try_open_sim};
+use super::{init_sim, open_sim, tiny_config, transient_fault, try_open_sim};
 use Step::{AppendLarge, AppendSmall, Reopen, Rotate, Submit, Truncate};
 
 /// One step of a workload.
@@ -68,7 +68,9 @@ pub(super) fn opened<T>(result: Result<T, OpenError>) -> T {
 
 /// The events that have led to the crash image under test. They are printed only if its check fails.
 #[derive(Default)]
-struct Crashes(Vec<String>);
+struct Crashes {
+    events: Vec<String>,
+}
 
 impl Crashes {
     /// Ends the trace of `disk`, and checks the crash images after each change from `from` on.
@@ -83,21 +85,24 @@ impl Crashes {
     ) {
         let end = disk.trace_len();
         let trace = disk.take_trace().unwrap();
-        let depth = self.0.len();
+        let depth = self.events.len();
         let changes = if simulator::is_tracing() { trace.describe() } else { Vec::new() };
+
         trace.for_each_crash_image(from, max_images, rng, |point, image| {
-            self.0.extend(changes.iter().take(point).map(|change| format!("  disk: {change}")));
-            self.0.push(format!("the power fails after {point} of {end} disk operations"));
-            self.0.push("the log recovers".to_owned());
-            check(self, image, point == end);
-            self.0.truncate(depth);
+            self.events
+                .extend(changes.iter().take(point).map(|change| format!("  disk: {change}")));
+            self.events.push(format!("the power fails after {point} of {end} disk operations"));
+            self.events.push("the log recovers".to_owned());
+            let is_last = point == end;
+            check(self, image, is_last);
+            self.events.truncate(depth);
         });
     }
 }
 
 impl Drop for Crashes {
     fn drop(&mut self) {
-        for line in &self.0 {
+        for line in &self.events {
             event!("{line}");
         }
     }
@@ -122,7 +127,7 @@ impl Workload {
     fn with_config(config: Config) -> Self {
         simulator::begin_run();
         let mut workload = Self { config, ..Self::default() };
-        drop(open_sim(&workload.disk, config));
+        init_sim(&workload.disk, config);
         workload.reopen();
         workload
     }
@@ -203,6 +208,7 @@ impl Workload {
         let durable_before = self.model.durable;
         self.disk.start_trace();
         self.run(&[step]);
+
         // Until the step completes, only the records that were already durable must survive.
         let during = Model { durable: durable_before, ..self.model.clone() };
         let mut images = 0;
@@ -236,6 +242,7 @@ fn crash_during_recovery(
     image.start_trace();
     let (_log, recovered) = opened(try_open_sim(image, config));
     assert_matches_model(&recovered, model);
+
     let mut images = 0;
     crashes.check_each(image, 1, 2, rng, |_, second_image, is_last| {
         let found = opened(read_records(second_image));
@@ -258,6 +265,7 @@ fn every_small_workload_survives_every_crash() {
     const STEPS: [Step; 6] = [AppendSmall, AppendLarge, Submit, Rotate, Truncate, Reopen];
     let (max_steps, max_images, min_images) =
         if simulator::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
+
     let mut rng = Rng::new(0);
     let mut images = 0;
     for length in 1..=max_steps {
@@ -309,21 +317,24 @@ fn failed_sync_is_never_reported_durable() {
     simulator::seeds(8, |seed| {
         for after in 0..24 {
             let mut workload = Workload::new();
-            let op = Some(DiskOp::Sync);
-            let kind = FaultKind::Eio;
-            workload.disk.inject_fault(DiskFault { op, after, kind, is_permanent: false });
+            workload.disk.inject_fault(transient_fault(DiskOp::Sync, after, FaultKind::Eio));
             event!("the disk will fail one sync, after {after} that succeed");
+
             let mut has_failed = false;
             for step in
                 [AppendSmall, Submit, AppendLarge, Submit, Rotate, AppendSmall, Submit].repeat(4)
             {
                 let before = workload.model.durable;
-                has_failed |= workload.step(step).inspect_err(|error| event!("  {error}")).is_err();
+                if let Err(error) = workload.step(step) {
+                    event!("  {error}");
+                    has_failed = true;
+                }
                 assert!(
                     !has_failed || workload.model.durable == before,
                     "Fail-stop: a record is reported durable after the error"
                 );
             }
+
             workload.disk.clear_faults();
             if has_failed && seed % 2 == 0 {
                 workload.reopen();
@@ -360,16 +371,17 @@ fn crash_during_repeated_recovery_loses_nothing() {
         log.append(b"vote");
         log.submit();
         drop(log);
-        let op = Some(DiskOp::Sync);
-        let kind = FaultKind::Eio;
-        disk.inject_fault(DiskFault { op, after, kind, is_permanent: false });
+
+        disk.inject_fault(transient_fault(DiskOp::Sync, after, FaultKind::Eio));
         if try_open_sim(&disk, config).is_ok() {
             break;
         }
+
         simulator::begin_run();
         event!("a log with one record fails to recover after {after} syncs, and recovers again");
         disk.start_trace();
-        drop(open_sim(&disk, config));
+        let (log, _) = open_sim(&disk, config);
+        drop(log);
         Crashes::default().check_each(&disk, 0, 4, &mut Rng::new(after), |_, image, _| {
             assert_eq!(opened(read_records(image)).records, [b"vote"]);
         });

@@ -9,41 +9,69 @@ use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::{Config, Disk, DiskFile, FileLog, SimDisk, directory::DiskIdentity};
 
-use super::{NODE, inline_config, log_with_record, open_dir, open_sim};
+use super::{NODE, init_sim, inline_config, log_with_record, open_dir, open_sim};
 
-/// Whether the gate is open, and a signal for changes.
-type Gate = Arc<(Mutex<bool>, Condvar)>;
+/// A barrier that is open at first, and blocks threads while it is closed.
+#[derive(Default)]
+struct Gate {
+    is_closed: Mutex<bool>,
+    opened: Condvar,
+}
+
+impl Gate {
+    fn close(&self) {
+        *self.is_closed.lock().unwrap() = true;
+    }
+
+    fn open(&self) {
+        *self.is_closed.lock().unwrap() = false;
+        self.opened.notify_all();
+    }
+
+    fn wait_until_open(&self) {
+        let mut is_closed = self.is_closed.lock().unwrap();
+        while *is_closed {
+            is_closed = self.opened.wait(is_closed).unwrap();
+        }
+    }
+}
 
 /// A disk whose file syncs block while the gate is closed.
 struct GatedDisk {
     disk: SimDisk,
-    gate: Gate,
+    gate: Arc<Gate>,
 }
 
 struct GatedFile {
     file: Arc<dyn DiskFile>,
-    gate: Gate,
+    gate: Arc<Gate>,
 }
 
 impl Disk for GatedDisk {
     fn location(&self) -> String {
         self.disk.location()
     }
+
     fn list(&self) -> io::Result<Vec<String>> {
         self.disk.list()
     }
+
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(GatedFile { file: self.disk.open(name)?, gate: self.gate.clone() }))
     }
+
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(GatedFile { file: self.disk.create(name)?, gate: self.gate.clone() }))
     }
+
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.disk.rename(from, to)
     }
+
     fn remove(&self, name: &str) -> io::Result<()> {
         self.disk.remove(name)
     }
+
     fn sync_dir(&self) -> io::Result<()> {
         self.disk.sync_dir()
     }
@@ -53,48 +81,46 @@ impl DiskFile for GatedFile {
     fn size(&self) -> io::Result<u64> {
         self.file.size()
     }
+
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.file.read_at(offset, buffer)
     }
+
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.file.write_at(offset, data)
     }
+
     fn sync(&self) -> io::Result<()> {
-        let (open, changed) = &*self.gate;
-        let guard = open.lock().unwrap();
-        drop(changed.wait_while(guard, |open| !*open).unwrap());
+        self.gate.wait_until_open();
         self.file.sync()
     }
 }
 
-/// Opens a log on `disk`, and returns it with a function that opens or closes its gate.
-fn open_gated(disk: SimDisk) -> (FileLog, impl Fn(bool)) {
-    let gate = Arc::new((Mutex::new(true), Condvar::new()));
-    drop(open_sim(&disk, Config::small()));
+/// Opens a log on `disk`, and returns it with the gate of its syncs.
+fn open_gated(disk: SimDisk) -> (FileLog, Arc<Gate>) {
+    init_sim(&disk, Config::small());
+
+    let gate = Arc::new(Gate::default());
     let shared: Arc<dyn Disk> = Arc::new(GatedDisk { disk, gate: gate.clone() });
     let identity = DiskIdentity::open(&*shared, NODE).unwrap();
     let (log, _) = FileLog::open(shared, &identity, Config::small()).unwrap();
-
-    let set_gate_open = move |open| {
-        let (is_open, changed) = &*gate;
-        *is_open.lock().unwrap() = open;
-        changed.notify_all();
-    };
-    (log, set_gate_open)
+    (log, gate)
 }
 
 #[test]
 fn mark_covers_records_that_were_still_in_the_buffer() {
     let disk = SimDisk::new();
-    let (mut log, set_gate_open) = open_gated(disk.clone());
+    let (mut log, gate) = open_gated(disk.clone());
+
     // The rotation blocks the writer, so that the record and the mark arrive in one batch.
-    set_gate_open(false);
+    gate.close();
     log.wal().rotate();
     log.append(b"vote");
     log.submit();
     log.wal().flush_mark();
-    set_gate_open(true);
+    gate.open();
     drop(log);
+
     let report = wal::internals::verify(&disk).unwrap();
     assert_eq!(report.durable_mark, report.last_frame - 1, "the last durable mark");
 }
@@ -102,16 +128,18 @@ fn mark_covers_records_that_were_still_in_the_buffer() {
 /// The gate blocks the first sync, so the result does not depend on thread scheduling.
 #[test]
 fn records_submitted_during_sync_share_next_sync() {
-    let (mut log, set_gate_open) = open_gated(SimDisk::new());
+    let (mut log, gate) = open_gated(SimDisk::new());
     let before = log.wal().stats();
-    set_gate_open(false);
+
+    gate.close();
     for _ in 0..65 {
         log.append(&[7; 256]);
         log.submit();
     }
     let report = log.poll_durable(&mut Context::from_waker(Waker::noop()));
-    set_gate_open(true);
+    gate.open();
     assert!(report.is_pending(), "{report:?} before the sync has finished");
+
     await_durable(&mut log, Lsn(65)).unwrap();
     let after = log.wal().stats();
     assert_eq!(after.records - before.records, 65);
@@ -135,6 +163,7 @@ fn timing_recovers_100_mib_within_two_seconds() {
     }
     await_durable(&mut log, Lsn(count)).unwrap();
     drop(log);
+
     let started = Instant::now();
     let (_log, recovered) = open_dir(dir.path(), config);
     let elapsed = started.elapsed();
@@ -153,12 +182,15 @@ fn record_may_exceed_segment_size_but_not_limit() {
     }
     await_durable(&mut log, Lsn(3)).expect("large records get a large segment");
     drop(log);
+
     let (mut log, recovered) = open_sim(&disk, inline_config());
     let sizes: Vec<usize> = recovered.records.iter().map(Vec::len).collect();
     assert_eq!(sizes, [100, 100_000, 100]);
+
     log.append(&vec![0; wal::format::MAX_RECORD_LEN]);
     log.submit();
     await_durable(&mut log, Lsn(4)).expect("exactly the limit");
+
     log.append(&vec![0; wal::format::MAX_RECORD_LEN + 1]);
     log.submit();
     let error = await_durable(&mut log, Lsn(5)).expect_err("beyond the limit");
@@ -173,9 +205,11 @@ fn dropping_last_handle_flushes_and_stops_threads() {
         log.append(&[3; 100]);
         log.submit();
     }
+
     let wal = Arc::clone(log.wal());
     drop(log);
     drop(wal);
+
     // The writer holds the directory lock, so reopening proves that it has stopped.
     let (_, recovered) = open_dir(dir.path(), Config::small());
     assert_eq!(recovered.records.len(), 100);
@@ -185,14 +219,15 @@ fn dropping_last_handle_flushes_and_stops_threads() {
 #[test]
 fn full_queue_loses_no_records_or_wakeups() {
     let disk = SimDisk::new();
-    let (mut log, set_gate_open) = open_gated(disk.clone());
+    let (mut log, gate) = open_gated(disk.clone());
+
     // Submit more records than the queue can hold, first to a blocked writer and then to a busy one.
-    set_gate_open(false);
+    gate.close();
     for number in 1..=20_000u64 {
         log.append(&number.to_le_bytes());
         log.submit();
         if number == 5000 {
-            set_gate_open(true);
+            gate.open();
             await_durable(&mut log, Lsn(number)).unwrap();
         }
     }
@@ -211,6 +246,7 @@ fn full_queue_loses_no_records_or_wakeups() {
 fn idle_log_writes_durable_mark() {
     let dir = tempfile::tempdir().unwrap();
     let log = log_with_record(dir.path(), b"alone");
+
     // Poll for two syncs: the record, and its durable mark after the idle delay.
     let deadline = Instant::now() + std::time::Duration::from_secs(30);
     while log.wal().stats().syncs < 2 {

@@ -37,6 +37,7 @@ fn locate_last_record(disk: &SimDisk) -> (String, Range<u64>) {
         // Bytes 40..48 hold the segment number, which is stale or zero in a free segment.
         bytes[40..48] == number.parse::<u64>().unwrap().to_le_bytes()
     });
+
     let frames: Vec<u64> = (1..=5u64).map(|n| frame_len(30 * n)).collect();
     // The records follow the segment header directly.
     let start = SEGMENT_HEADER_LEN as u64 + frames[..4].iter().sum::<u64>();
@@ -50,9 +51,10 @@ fn partial_last_write_is_torn_tail() {
     for cut in start..end {
         let disk = intact.synced_copy();
         let tail = vec![0; (end - cut) as usize];
-        disk.open(&name).and_then(|f| f.write_at(cut, &tail)).unwrap();
+        disk.open(&name).unwrap().write_at(cut, &tail).unwrap();
+
         let (_, recovered) =
-            try_open_sim(&disk, inline_config()).unwrap_or_else(|e| panic!("{cut}: {e}"));
+            try_open_sim(&disk, inline_config()).unwrap_or_else(|error| panic!("{cut}: {error}"));
         let found = &recovered.records;
         // The record stays intact if the cut only affects its two bytes of padding, which are zero
         // anyway.
@@ -68,8 +70,10 @@ fn bit_flip_in_last_batch_is_torn_tail() {
     for offset in start..end {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 1 << (offset % 8));
+
         let verdict = verify(&disk).unwrap().verdict;
         assert_eq!(verdict, Integrity::TornTail { file: name.clone(), offset: start });
+
         let (_, recovered) = try_open_sim(&disk, inline_config()).expect("a torn tail opens");
         assert_eq!(recovered.records, records[..4], "byte {offset}");
         let report = verify(&disk).unwrap();
@@ -86,6 +90,7 @@ fn bit_flip_before_last_batch_is_corruption() {
         disk.flip_bits(&name, offset, 0x20);
         let verdict = verify(&disk).unwrap().verdict;
         assert!(matches!(verdict, Integrity::Corrupt(_)), "{verdict:?} with byte {offset} damaged");
+
         let Err(OpenError::Corrupt { corruption, .. }) = try_open_sim(&disk, inline_config())
         else {
             panic!("corruption at byte {offset} was not detected");
@@ -103,6 +108,7 @@ fn full_disk_fails_log_without_losing_records() {
     let disk = SimDisk::new();
     let (mut log, _) = open_sim(&disk, inline_config());
     disk.set_quota(Some(60 << 10));
+
     let mut durable = 0;
     let error = loop {
         assert!(durable < 100, "more records are durable than the disk can hold");
@@ -115,6 +121,7 @@ fn full_disk_fails_log_without_losing_records() {
     };
     assert_eq!(error.kind(), io::ErrorKind::StorageFull, "{error}");
     drop(log);
+
     disk.crash(3);
     disk.set_quota(None);
     let (_, recovered) = open_sim(&disk, inline_config());

@@ -32,9 +32,11 @@ fn assert_refused(file: &str, forge: impl FnOnce(&mut [u8])) {
     log.truncate_prefix(Lsn(2));
     log.wal().flush_mark();
     drop(log);
+
     let mut bytes = wal::directory::read_file(&disk, file).unwrap();
     forge(&mut bytes);
     wal::directory::write_atomically(&disk, file, &bytes).unwrap();
+
     let error = try_open_sim(&disk, tiny_config()).err();
     let is_refused =
         matches!(error, Some(OpenError::Corrupt { .. } | OpenError::CorruptIdentity { .. }));

@@ -9,7 +9,7 @@ use wal::{
     Config, Disk, FileLog, NodeStorage, OpenError, RealDisk, SimDisk, init, init_dir, verify_dir,
 };
 
-use super::{DISK, NODE, inline_config, open_dir, open_sim};
+use super::{DISK, NODE, init_sim, inline_config, open_dir};
 
 fn open_error(dir: &std::path::Path) -> OpenError {
     match FileLog::open_dir(dir, NODE, Config::small()) {
@@ -28,8 +28,9 @@ fn directory_cannot_be_opened_twice() {
     let (log, _) = open_dir(dir.path(), Config::small());
     assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
     verify_dir(dir.path()).expect("verification needs no lock");
+
     drop(log);
-    drop(open_dir(dir.path(), Config::small()));
+    let (_log, _) = open_dir(dir.path(), Config::small());
 }
 
 #[test]
@@ -37,6 +38,7 @@ fn empty_missing_or_partially_initialized_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(open_error(&dir.path().join("absent")), OpenError::Empty { .. }));
     assert!(matches!(open_error(dir.path()), OpenError::Empty { .. }));
+
     init_dir(dir.path(), DISK, NODE, &Config::small()).unwrap();
     let second_init = init_dir(dir.path(), DISK, NODE, &Config::small());
     assert!(matches!(second_init, Err(OpenError::AlreadyInitialized { .. })));
@@ -66,12 +68,14 @@ fn foreign_or_corrupt_identity_is_rejected() {
         fs::write(&path, corrupted).unwrap();
         let error = open_error(dir.path());
         let is_in_version = (8..12).contains(&byte);
-        assert!(
-            matches!(error, OpenError::CorruptIdentity { .. }) && !is_in_version
-                || matches!(error, OpenError::UnknownVersion { .. }) && is_in_version,
-            "byte {byte}: {error}"
-        );
+        let is_expected = if is_in_version {
+            matches!(error, OpenError::UnknownVersion { .. })
+        } else {
+            matches!(error, OpenError::CorruptIdentity { .. })
+        };
+        assert!(is_expected, "byte {byte}: {error}");
     }
+
     for len in 0..intact.len() {
         fs::write(&path, &intact[..len]).unwrap();
         assert!(matches!(open_error(dir.path()), OpenError::CorruptIdentity { .. }));
@@ -80,13 +84,16 @@ fn foreign_or_corrupt_identity_is_rejected() {
 
 #[test]
 fn segment_of_other_node_or_version_is_rejected() {
-    let [own, foreign] = [0, 1].map(|_| tempfile::tempdir().unwrap());
+    let own = tempfile::tempdir().unwrap();
+    let foreign = tempfile::tempdir().unwrap();
     init_dir(own.path(), DISK, NODE, &Config::small()).unwrap();
     init_dir(foreign.path(), protocol::DiskId(5), NODE, &Config::small()).unwrap();
+
     let segment = "wal-000000000001";
     let intact = fs::read(own.path().join(segment)).unwrap();
     fs::copy(foreign.path().join(segment), own.path().join(segment)).unwrap();
     assert!(matches!(open_error(own.path()), OpenError::WrongOwner { .. }));
+
     let mut newer = intact;
     // The format version is at byte 8.
     newer[8] = 9;
@@ -97,7 +104,8 @@ fn segment_of_other_node_or_version_is_rejected() {
 #[test]
 fn every_open_durably_increments_incarnation() {
     let disk = SimDisk::new();
-    drop(open_sim(&disk, inline_config()));
+    init_sim(&disk, inline_config());
+
     let mut last = DiskIdentity::peek(&disk).unwrap().incarnation;
     for seed in 0..20 {
         let identity = DiskIdentity::open(&disk, NODE).unwrap();
@@ -114,16 +122,22 @@ fn interrupted_init_is_complete_or_detected() {
     disk.start_trace();
     init(&disk, DISK, NODE, &inline_config()).unwrap();
     let trace = disk.take_trace().unwrap();
-    let mut outcomes = [0; 3];
+
+    let mut complete = 0;
+    let mut empty = 0;
+    let mut partial = 0;
     trace.for_each_crash_image(0, 40, &mut protocol::Rng::new(1), |_, image| {
         match super::try_open_sim(image, inline_config()) {
-            Ok(_) => outcomes[0] += 1,
-            Err(OpenError::Empty { .. }) => outcomes[1] += 1,
-            Err(OpenError::PartiallyInitialized { .. }) => outcomes[2] += 1,
+            Ok(_) => complete += 1,
+            Err(OpenError::Empty { .. }) => empty += 1,
+            Err(OpenError::PartiallyInitialized { .. }) => partial += 1,
             Err(other) => panic!("{other}"),
         }
     });
-    assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
+    assert!(
+        complete > 0 && empty > 0 && partial > 0,
+        "{complete} complete, {empty} empty, {partial} partial"
+    );
 }
 
 #[test]
@@ -147,12 +161,15 @@ fn new_node_does_not_adopt_files_of_an_old_one() {
 #[test]
 fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
     let open = |disk: &SimDisk| NodeStorage::open_on(Arc::new(disk.clone()), NODE, inline_config());
-    let [own, foreign] = [0, 1].map(|_| SimDisk::new());
-    let [intact, other] = [&own, &foreign].map(|disk| {
+    let create_cluster_file = |disk: &SimDisk| {
         init(disk, wal::random_disk_id(), NODE, &inline_config()).unwrap();
         open(disk).unwrap().cluster.save_id(ClusterId(7)).unwrap();
         wal::directory::read_file(disk, "cluster").unwrap()
-    });
+    };
+    let own = SimDisk::new();
+    let intact = create_cluster_file(&own);
+    let other = create_cluster_file(&SimDisk::new());
+
     let open_with = |bytes: &[u8]| {
         wal::directory::write_atomically(&own, "cluster", bytes).unwrap();
         open(&own).err()
@@ -172,7 +189,7 @@ fn directory_of_another_group_is_rejected() {
     init(&disk, DISK, NODE, &inline_config()).unwrap();
     let open =
         |group| NodeStorage::open_group(Arc::new(disk.clone()), NODE, group, inline_config());
-    drop(open(Gid(1)).unwrap());
+    open(Gid(1)).expect("the first group takes the directory");
 
     let error = open(Gid(2)).err().expect("another group").to_string();
     assert!(error.contains("belongs to group 1, not to group 2"), "{error}");
@@ -207,6 +224,7 @@ fn files_stay_in_place_when_the_working_directory_changes() {
         std::env::set_current_dir(&dir).unwrap();
         let disk = RealDisk::open(relative).unwrap();
         let reader = RealDisk::read_only(relative);
+
         std::env::set_current_dir(&other).unwrap();
         wal::directory::write_atomically(&disk, "file", b"vote").unwrap();
         assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"vote");
@@ -226,6 +244,7 @@ fn segment_behind_a_symbolic_link_is_not_ignored() {
     log.append(b"new");
     log.submit();
     drop(log);
+
     let mut newest = String::new();
     wal::internals::inspect_dir(dir.path(), &mut |entry| entry.file.clone_into(&mut newest))
         .unwrap();
@@ -233,6 +252,7 @@ fn segment_behind_a_symbolic_link_is_not_ignored() {
     let target = other.path().join(&newest);
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
+
     let (_log, recovered) = open_dir(dir.path(), Config::small());
     assert_eq!(recovered.records, [b"old", b"new"]);
 }

@@ -17,12 +17,13 @@ use wal::{
 use super::{inline_config, log_with_record, open_dir, open_sim};
 
 fn read_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let entry = |entry: Result<fs::DirEntry, _>| {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         let bytes = fs::read(entry.path()).unwrap();
-        (entry.file_name().into_string().unwrap(), bytes)
-    };
-    fs::read_dir(dir).unwrap().map(entry).collect()
+        files.insert(entry.file_name().into_string().unwrap(), bytes);
+    }
+    files
 }
 
 #[test]
@@ -59,10 +60,13 @@ fn inspection_visits_all_records_and_matches_stats() {
     assert_eq!(last_lsn, Lsn(30));
     assert_eq!(truncations, [Lsn(11)]);
     assert!(marks > 0);
-    assert_eq!((report.first_lsn, report.records, report.live_bytes), (Lsn(11), 20, 20 * 700));
+    assert_eq!(report.first_lsn, Lsn(11));
+    assert_eq!(report.records, 20);
+    assert_eq!(report.live_bytes, 20 * 700);
     assert_eq!(report.segments as u64, log.wal().stats().segments);
+    assert_eq!(report.last_frame, last_frame);
     // The final mark record covers all earlier batches, but not itself and the truncation beside it.
-    assert_eq!((report.last_frame, report.durable_mark), (last_frame, last_frame - 2));
+    assert_eq!(report.durable_mark, last_frame - 2);
 }
 
 /// Inspects repeatedly while the log fills and recycles small segments at full speed.
@@ -72,7 +76,12 @@ fn concurrent_writes_are_never_reported_as_corruption() {
     let config = Config { segment_bytes: 256 << 10, ..Config::default() };
     let (mut log, _) = open_dir(dir.path(), config);
     let wal = Arc::clone(log.wal());
-    let (inspections, torn, visited) = std::thread::scope(|scope| {
+
+    let mut torn = 0u64;
+    let mut visited = 0u64;
+    let mut inspections = 0u64;
+    let mut inconclusive = 0u64;
+    std::thread::scope(|scope| {
         // The writer stops when this is dropped, which a failed assertion does too.
         let running = Arc::new(());
         let still_running = Arc::downgrade(&running);
@@ -88,10 +97,7 @@ fn concurrent_writes_are_never_reported_as_corruption() {
                 log.truncate_prefix(Lsn(lsn.saturating_sub(120).max(1)));
             }
         });
-        let mut torn = 0u64;
-        let mut visited = 0u64;
-        let mut inspections = 0u64;
-        let mut inconclusive = 0u64;
+
         let target = if simulator::is_soak() { 300 } else { 100 };
         while inspections < target {
             let mut last = 0;
@@ -115,9 +121,9 @@ fn concurrent_writes_are_never_reported_as_corruption() {
                 Err(error) => panic!("inspection {inspections}: {error}"),
             }
         }
-        assert!(inconclusive * 10 < inspections, "{inconclusive} of {inspections} inconclusive");
-        (inspections, torn, visited)
     });
+
+    assert!(inconclusive * 10 < inspections, "{inconclusive} of {inspections} inconclusive");
     println!("{inspections} inspections visited {visited} records; {torn} saw a partial batch");
     assert!(wal.stats().segments > 0 && visited > 0);
 }
@@ -128,10 +134,12 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
     let log = log_with_record(dir.path(), b"record");
     inspect_dir(dir.path(), &mut |_| ()).expect("inspect an open log");
     drop(log);
+
     let before = read_files(dir.path());
     let report = inspect_dir(dir.path(), &mut |_| ()).unwrap();
     assert_eq!(report.verdict, Integrity::Clean);
     simulator::assert_same!(read_files(dir.path()), before);
+
     let missing = dir.path().join("none");
     assert!(matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. })));
     assert!(!missing.exists(), "inspection created the directory");
@@ -147,6 +155,7 @@ fn inspection_visits_records_up_to_corruption() {
         await_durable(&mut log, Lsn(lsn)).unwrap();
     }
     drop(log);
+
     let newest = fs::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -161,6 +170,7 @@ fn inspection_visits_records_up_to_corruption() {
     let fifth_record = SEGMENT_HEADER_LEN + 4 * (RECORD_HEADER_LEN + 64);
     bytes[fifth_record + RECORD_HEADER_LEN + 14] ^= 1; // A byte of its payload.
     fs::write(&newest, bytes).unwrap();
+
     let mut visited = Vec::new();
     let report = inspect_dir(dir.path(), &mut |entry| {
         if let RecordBody::Data { lsn, .. } = entry.body {

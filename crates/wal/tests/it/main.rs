@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protocol::{Log, Lsn, NodeId};
+use wal::internals::{DiskFault, DiskOp, FaultKind};
 use wal::{Config, Disk, FileLog, OpenError, Recovered, SimDisk, directory::DiskIdentity, init};
 
 // Helpers, without tests
@@ -74,6 +75,17 @@ fn open_sim(disk: &SimDisk, config: Config) -> (FileLog, Recovered) {
         Err(error) => panic!("{error}"),
     }
     try_open_sim(disk, config).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// Initializes a simulated disk, and opens and closes its log once.
+fn init_sim(disk: &SimDisk, config: Config) {
+    let (log, _) = open_sim(disk, config);
+    drop(log);
+}
+
+/// Returns a fault that fails one operation of the kind `op`, once `after` of them have succeeded.
+fn transient_fault(op: DiskOp, after: u64, kind: FaultKind) -> DiskFault {
+    DiskFault { op: Some(op), after, kind, is_permanent: false }
 }
 
 /// Returns a deterministic configuration with small segments and no threads.

@@ -32,6 +32,7 @@ fn repeated_reopening_does_not_grow_log() {
     log.append(b"still here");
     log.submit();
     drop(log);
+
     for incarnation in 0..30 {
         let (log, recovered) = open_sim(&disk, inline_config());
         assert_eq!(recovered.records, [b"still here".to_vec()], "incarnation {incarnation}");
@@ -50,10 +51,14 @@ fn truncation_survives_clean_shutdown() {
     await_durable(&mut log, Lsn(10)).unwrap();
     log.truncate_prefix(Lsn(9));
     drop(log);
+
     let (mut log, recovered) = open_dir(dir.path(), Config::small());
-    assert_eq!((recovered.first_lsn, recovered.last_lsn()), (Lsn(9), Lsn(10)));
+    assert_eq!(recovered.first_lsn, Lsn(9));
+    assert_eq!(recovered.last_lsn(), Lsn(10));
     log.truncate_prefix(Lsn(11));
     drop(log);
+
     let (_, recovered) = open_dir(dir.path(), Config::small());
-    assert_eq!((recovered.first_lsn, recovered.last_lsn()), (Lsn(11), Lsn(10)));
+    assert_eq!(recovered.first_lsn, Lsn(11));
+    assert_eq!(recovered.last_lsn(), Lsn(10));
 }

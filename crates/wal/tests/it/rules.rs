@@ -7,10 +7,10 @@ use protocol::{Log, Lsn};
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::{
     Disk, FileLog, OpenError, SimDisk,
-    internals::{DiskFault, DiskOp, FaultKind},
+    internals::{DiskOp, FaultKind},
 };
 
-use super::{open_sim, tiny_config, try_open_sim};
+use super::{open_sim, tiny_config, transient_fault, try_open_sim};
 
 // The offsets of fields in a record.
 const LEN: usize = 8;
@@ -103,8 +103,7 @@ fn batch_is_reported_after_one_write_and_one_sync() {
 fn failed_write_or_sync_is_not_retried_and_fails_every_later_batch() {
     for op in [DiskOp::Write, DiskOp::Sync] {
         let (disk, mut log) = log_with_batches(&[]);
-        let kind = FaultKind::ShortWrite;
-        disk.inject_fault(DiskFault { op: Some(op), after: 0, kind, is_permanent: false });
+        disk.inject_fault(transient_fault(op, 0, FaultKind::ShortWrite));
         for batch in ["a", "b"] {
             write(&mut log, batch);
             let report = log.poll_durable(&mut Context::from_waker(Waker::noop()));
@@ -236,6 +235,7 @@ fn old_segments_are_released_exactly_when_their_truncation_is_durable() {
         write(&mut log, batch);
         log.wal().rotate();
     }
+
     log.truncate_prefix(Lsn(3));
     assert_eq!(log.wal().stats().segments, 3, "the truncation is only in memory");
     write(&mut log, "c");
@@ -248,14 +248,11 @@ fn log_whose_first_record_is_lost_after_a_rotation_stays_empty() {
     disk.start_trace();
     let record = "a".repeat(tiny_config().segment_bytes as usize);
     write(&mut log, &record);
-    disk.take_trace().unwrap().for_each_crash_image(
-        0,
-        4,
-        &mut protocol::Rng::new(1),
-        |_, image| {
-            let first = recover(image);
-            assert!(first == record || first == "no records", "{first}");
-            assert_eq!(recover(image), first, "after a second restart");
-        },
-    );
+
+    let trace = disk.take_trace().unwrap();
+    trace.for_each_crash_image(0, 4, &mut protocol::Rng::new(1), |_, image| {
+        let first = recover(image);
+        assert!(first == record || first == "no records", "{first}");
+        assert_eq!(recover(image), first, "after a second restart");
+    });
 }

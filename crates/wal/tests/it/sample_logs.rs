@@ -73,6 +73,8 @@ impl SampleLog {
 
         let read = |name: String| (name.clone(), read_file(&disk, &name).unwrap());
         let files: Files = disk.list().unwrap().into_iter().map(read).collect();
+
+        // The header of each record and of each segment proves some earlier frames durable.
         let mut frame_numbers = BTreeMap::new();
         let mut proofs = Vec::new();
         inspect(&disk, &mut |entry| {
