@@ -110,6 +110,7 @@ fn handle_events(
             }
             _ => {} // For reads, see `counter_tcp`.
         }
+
         totals.send_replace(counter.total);
     }
     Ok(())

@@ -9,7 +9,7 @@ type Client = Sender<Result<u64, RequestError>>;
 
 enum Input {
     Peer(Message),
-    Add(u64, Client),
+    Add { amount: u64, client: Client },
 }
 
 /// Runs the node `id`. `nodes` has the senders to the inboxes of the nodes 1, 2 and 3.
@@ -23,7 +23,7 @@ fn run(id: NodeId, inbox: &Receiver<Input>, nodes: &[Sender<Input>]) -> Result<(
         for input in first.into_iter().chain(inbox.try_iter().take(1000)) {
             match input {
                 Input::Peer(message) => node.receive(message),
-                Input::Add(amount, client) => node.propose(amount.to_le_bytes(), client),
+                Input::Add { amount, client } => node.propose(amount.to_le_bytes(), client),
             }
         }
 
@@ -57,7 +57,7 @@ pub(crate) fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Only the leader takes commands, so try the nodes in turn.
     let (client, replies) = channel();
     for node in nodes.iter().cycle() {
-        node.send(Input::Add(5, client.clone()))?;
+        node.send(Input::Add { amount: 5, client: client.clone() })?;
         match replies.recv()? {
             Ok(total) => {
                 println!("the total is {total}");

@@ -43,7 +43,7 @@ type Client = Sender<Result<u64, RequestError>>;
 enum Input {
     Peer(Message),
     Unreachable(NodeId),
-    Add(u64, Client),
+    Add { amount: u64, client: Client },
     Get(Client),
 }
 
@@ -111,7 +111,7 @@ impl Server {
         match input {
             Input::Peer(message) => self.node.receive(message),
             Input::Unreachable(peer) => self.node.report_unreachable(peer),
-            Input::Add(amount, client) => self.node.propose(amount.to_le_bytes(), client),
+            Input::Add { amount, client } => self.node.propose(amount.to_le_bytes(), client),
             Input::Get(client) => self.node.read(client),
         }
     }
@@ -193,7 +193,7 @@ fn serve_connection(mut stream: &TcpStream, inbox: &SyncSender<Input>) -> Result
         "get" => inbox.send(Input::Get(client))?,
         add => {
             let amount = add.trim_start_matches("add ").parse()?;
-            inbox.send(Input::Add(amount, client))?;
+            inbox.send(Input::Add { amount, client })?;
         }
     }
 

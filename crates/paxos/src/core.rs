@@ -50,7 +50,7 @@ pub use message::{
     Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
     MAX_RANGES, PeerRequest, Probe, ProbeReply, Reply, Request, Stamp, TimeoutNow, Watermark,
 };
-pub use record::{MAX_RECORD, NodeRecord};
+pub use record::{MAX_RECORD, NodeRecord, NotedAddress};
 pub use request::{Ack, Fate, Ignored, LocalRequest, Output, RequestError, RoleChangeReason};
 pub use status::{PeerHealth, Status};
 

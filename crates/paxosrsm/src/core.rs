@@ -487,7 +487,7 @@ impl<C: Consensus> Replica<C> {
         fx: &mut Effects<Self>,
     ) {
         match (request, peer) {
-            (Request::Headroom(disk, memory), _) => self.on_headroom(now, disk, memory, fx),
+            (Request::Headroom { disk, memory }, _) => self.on_headroom(now, disk, memory, fx),
             (Request::WallClock(unix), _) => self.on_clock(now, self.config.me, unix, fx),
             (Request::SendHashes, _) => self.send_hashes(fx),
             (Request::TransferLeadership(to), _) => self.consensus.transfer_leadership(now, to),

@@ -77,10 +77,15 @@ pub enum Request<Q> {
     /// Local: the node is about to stop, so the replica should hand over its leadership.
     #[serde(skip)]
     Resign,
-    /// Local: this many bytes are left before the replica's disk reserve or quota, and this is the node's
-    /// memory, if it has a limit. Sent once per [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
+    /// Local: how much disk space and memory are left. Sent once per
+    /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
-    Headroom(u64, Option<MemoryUse>),
+    Headroom {
+        /// The bytes that are left before the replica's disk reserve or quota.
+        disk: u64,
+        /// The node's memory, if it has a limit.
+        memory: Option<MemoryUse>,
+    },
     /// Local: this machine's clock shows this time since 1970.
     #[serde(skip)]
     WallClock(Duration),
@@ -357,13 +362,35 @@ pub struct NodeStatus {
     pub replica: ReplicaStatus,
     /// Statistics of the write-ahead log, or `None` if the log is in memory.
     pub log: Option<wal::Stats>,
-    /// The number of accepted connections, and the number of requests that failed validation.
-    pub connections: (u64, u64),
+    /// The counters of the node's client connections.
+    pub connections: ConnectionStats,
     /// The requests of clients to the addressed replica.
     pub requests: RequestStats,
 }
 impl Immediate for Box<NodeStatus> {
     const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
+}
+
+/// The counters of a node's client connections. A status in JSON shows them as an array of two numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+pub struct ConnectionStats {
+    /// The number of accepted connections.
+    pub accepted: u64,
+    /// The number of requests that failed validation.
+    pub invalid_requests: u64,
+}
+
+impl From<(u64, u64)> for ConnectionStats {
+    fn from((accepted, invalid_requests): (u64, u64)) -> Self {
+        Self { accepted, invalid_requests }
+    }
+}
+
+impl From<ConnectionStats> for (u64, u64) {
+    fn from(stats: ConnectionStats) -> Self {
+        (stats.accepted, stats.invalid_requests)
+    }
 }
 
 /// The replicas of a group and their addresses, as one of them knows them.

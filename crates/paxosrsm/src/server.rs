@@ -381,7 +381,8 @@ impl<E: ConsensusEngine> Host<E> {
         let NodeStorage { group, log, recovered, snapshots, cluster, seed, .. } = storage;
         let me = self.me;
 
-        let (records, saved) = record::replay(recovered, |records| records.collect())?;
+        let (records, saved) =
+            record::replay(recovered.first_lsn, recovered.records, |records| records.collect())?;
         engine.prepare(self.addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect());
         let consensus =
             engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
@@ -550,12 +551,12 @@ fn restore<M: StateMachine>(
         let text = format!("skipping a corrupt snapshot: {corruption}");
         log_notice(group, Level::ERROR, &text);
     }
-    let Some((used, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
-    let restored = restored.ok_or(OpenError::ForeignSnapshot)?;
+    let Some(used) = newest.snapshot else { return Ok(Restored::initial(initial)) };
+    let restored = used.contents.ok_or(OpenError::ForeignSnapshot)?;
 
     // A crash can leave a third snapshot, in the space that is reserved for writing the next one.
     let newest_first = snapshots.list().map_err(OpenError::Snapshots)?;
-    if let Some(&surplus) = newest_first.iter().filter(|older| **older < used).nth(1) {
+    if let Some(&surplus) = newest_first.iter().filter(|older| **older < used.index).nth(1) {
         snapshots.retain(&|index| index > surplus).map_err(OpenError::Snapshots)?;
     }
     Ok(restored)

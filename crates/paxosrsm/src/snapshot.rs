@@ -119,8 +119,13 @@ pub enum Job {
         /// The contents of the snapshot.
         payload: LazySnapshot,
     },
-    /// Reads a chunk for the request with this id. Ends with `ChunkLoaded`.
-    LoadChunk(u64, ChunkRequest),
+    /// Reads a chunk for a peer. Ends with `ChunkLoaded`.
+    LoadChunk {
+        /// The id that links the result to the peer's request.
+        load_id: u64,
+        /// The chunk to read.
+        request: ChunkRequest,
+    },
     /// Writes a downloaded chunk to an unfinished file. Ends with `ChunkWritten`.
     WriteChunk(ChunkRequest, Bytes),
     /// Removes the unfinished file of the download with this index.
@@ -143,10 +148,20 @@ pub enum Job {
 /// The result of a [`Job`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobResult {
-    /// The snapshot with this index and this size in bytes is durable.
-    Saved(Slot, u64),
-    /// The downloaded snapshot with this index and this size in bytes is intact and durable.
-    Verified(Slot, u64),
+    /// A snapshot is durable.
+    Saved {
+        /// The index of the snapshot.
+        upto: Slot,
+        /// The size of its file, in bytes.
+        size: u64,
+    },
+    /// A downloaded snapshot is intact and durable.
+    Verified {
+        /// The index of the snapshot.
+        upto: Slot,
+        /// The size of its file, in bytes.
+        size: u64,
+    },
     /// The downloaded snapshot with this index is durable and decoded.
     Restored(Slot, RestoredState),
     /// The downloaded snapshot with this index was corrupt, and was removed.

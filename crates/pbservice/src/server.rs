@@ -82,7 +82,9 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
     }
 
     config.is_durable = wal.is_some();
-    let (core, saved) = record::replay(recovered, |records| Replica::recover(config, records))?;
+    let (core, saved) = record::replay(recovered.first_lsn, recovered.records, |records| {
+        Replica::recover(config, records)
+    })?;
 
     // Both RPC services pass their requests through the inbox to the driver, which runs the core.
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);

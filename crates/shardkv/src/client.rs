@@ -34,7 +34,7 @@ use crate::{
     limits::Limits,
     session::RequestId,
 };
-pub use environment::Environment;
+pub use environment::{Environment, ReplicaAddr};
 use master::{MasterCalls, MasterRequest};
 pub use runner::Runner;
 
@@ -620,7 +620,8 @@ impl Client {
         };
         let request =
             ClientRequest { is_command, bytes: bytes.clone(), membership: Some(membership) };
-        Some(environment.attempt((gid, to, addr), request, deadline, retries).await)
+        let replica = ReplicaAddr { gid, node: to, addr };
+        Some(environment.attempt(replica, request, deadline, retries).await)
     }
 
     /// Returns the semaphore of `node` if the request counts towards [`Limits::max_waiting_calls`].

@@ -78,6 +78,17 @@ pub struct FormerShard<A = ()> {
     pub is_dropped: bool,
 }
 
+/// A former shard and its key, as [`Group::former`] lists them.
+#[derive(Debug)]
+pub struct FormerEntry<'a, A = ()> {
+    /// The id of the shard.
+    pub shard: ShardId,
+    /// The configuration that reassigned the shard.
+    pub config: ConfigNum,
+    /// The group's copy of the shard.
+    pub copy: &'a FormerShard<A>,
+}
+
 /// The state machine of one replica group. `A` is what a [higher layer](crate::layer) keeps in each
 /// shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,10 +190,9 @@ impl<A: Attachment> Group<A> {
         self.owned.iter().map(|(shard, owned)| (*shard, owned))
     }
 
-    /// Returns the frozen and dropped shards that are not freed yet, each with the configuration
-    /// that reassigned it.
-    pub fn former(&self) -> impl Iterator<Item = (ShardId, ConfigNum, &FormerShard<A>)> {
-        self.former.iter().map(|((shard, config), former)| (*shard, *config, former))
+    /// Returns the frozen and dropped shards that are not freed yet.
+    pub fn former(&self) -> impl Iterator<Item = FormerEntry<'_, A>> {
+        self.former.iter().map(|(&(shard, config), copy)| FormerEntry { shard, config, copy })
     }
 
     /// Returns the shard of `key`, if this group serves it.

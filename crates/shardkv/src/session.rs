@@ -200,9 +200,23 @@ pub struct ShardSessions<R> {
     heap_bytes: usize,
 }
 
-/// A part of a migrating session: its client, its closed requests if this is the first part, and at most
-/// one response.
-pub type SessionItem<R> = (ClientId, ClosedRequests, Option<(SeqNum, R)>);
+/// A part of a migrating session.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionItem<R> {
+    /// The session's client.
+    pub client: ClientId,
+    /// The session's closed requests if this is its first part, and otherwise none.
+    pub closed: ClosedRequests,
+    /// At most one stored response, with the sequence number of its request.
+    pub response: Option<(SeqNum, R)>,
+}
+
+/// Leaves out the names of the fields, to keep traces and dumps of the log short.
+impl<R: fmt::Debug> fmt::Debug for SessionItem<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "({:?}, {:?}, {:?})", self.client, self.closed, self.response)
+    }
+}
 
 impl<R> Default for ShardSessions<R> {
     fn default() -> Self {
@@ -294,13 +308,15 @@ impl<R: Clone> ShardSessions<R> {
         });
 
         // The parts are references until here, so that the skipped responses are not cloned.
-        parts.skip(skip).map(|(client, closed, response)| {
-            (client, closed.cloned().unwrap_or_default(), response.cloned())
+        parts.skip(skip).map(|(client, closed, response)| SessionItem {
+            client,
+            closed: closed.cloned().unwrap_or_default(),
+            response: response.cloned(),
         })
     }
 
     /// Adds an item from the shard's old owner.
-    pub fn install(&mut self, (client, closed, response): SessionItem<R>) {
+    pub fn install(&mut self, SessionItem { client, closed, response }: SessionItem<R>) {
         self.update(client, |session| {
             session.close(&closed, |_, _| true);
             if let Some((seq, response)) = response {

@@ -85,12 +85,17 @@ pub enum Error {
     )]
     Forgotten(TxnHandle),
     /// Outcome unknown: a server that [`Client::status`] or [`Client::resolve`] needs did not
-    /// answer. The string is either empty or `": <cause>"`.
+    /// answer.
     #[error(
-        "outcome unknown: a server needed for transaction {0} did not answer{1}; ask again when \
-         the server is back"
+        "outcome unknown: a server needed for transaction {handle} did not answer{cause}; ask \
+         again when the server is back"
     )]
-    StatusUnavailable(TxnHandle, String),
+    StatusUnavailable {
+        /// The transaction whose status was asked for.
+        handle: TxnHandle,
+        /// Either empty or `": <cause>"`.
+        cause: String,
+    },
     /// Not applied: the transaction was aborted.
     #[error("not applied: {0}")]
     Aborted(AbortReason),
@@ -494,7 +499,7 @@ impl Client {
                     Error::Store(shardkv::Error::Unreachable(cause)) => cause,
                     _ => String::new(),
                 };
-                Error::StatusUnavailable(handle.clone(), cause)
+                Error::StatusUnavailable { handle: handle.clone(), cause }
             };
 
             let found = self.find_participants(handle.id).await;
@@ -529,7 +534,7 @@ impl Client {
             let resolver = runner.task;
             match resolver.status().unwrap_or(GlobalTxnStatus::Undecided) {
                 GlobalTxnStatus::Undecided if !resolver.has_all_statuses() => {
-                    Err(Error::StatusUnavailable(handle.clone(), String::new()))
+                    Err(Error::StatusUnavailable { handle: handle.clone(), cause: String::new() })
                 }
                 // Only the handle says that the transaction exists.
                 GlobalTxnStatus::Undecided if !resolver.is_prepared_anywhere() => Ok(None),

@@ -46,7 +46,9 @@ pub type Service = RunningNode<Inbox<Request, Reply>>;
 pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let NodeOptions { network, me, addr, storage } = options;
     let NodeStorage { log, recovered, cluster, .. } = storage.check_log()?;
-    let (core, saved) = record::replay(recovered, |records| ViewService::recover(records))?;
+    let (core, saved) = record::replay(recovered.first_lsn, recovered.records, |records| {
+        ViewService::recover(records)
+    })?;
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
 
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;

@@ -75,8 +75,17 @@ pub(crate) fn replaced(name: &str) -> io::Error {
 pub struct DiskUsage {
     /// The bytes that can still be written.
     pub free_bytes: u64,
-    /// The name and length of each file.
-    pub files: Vec<(String, u64)>,
+    /// The space that each file takes.
+    pub files: Vec<FileUsage>,
+}
+
+/// The space that one file takes.
+#[derive(Clone, Debug)]
+pub struct FileUsage {
+    /// The name of the file.
+    pub name: String,
+    /// The length in bytes.
+    pub len: u64,
 }
 
 /// An open file. The handle remains valid when the file is renamed.

@@ -77,7 +77,7 @@ mod writer;
 
 pub use blocking::await_durable;
 pub use config::Config;
-pub use disk::{Disk, DiskFile, DiskUsage};
+pub use disk::{Disk, DiskFile, DiskUsage, FileUsage};
 pub use error::{Corruption, OpenError};
 pub use log::{FileLog, Wal};
 pub use production::identity::random_disk_id;

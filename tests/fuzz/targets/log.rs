@@ -35,12 +35,12 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     _ = wal::internals::verify(&*disk);
 
     let Ok(mut storage) = NodeStorage::open_on(disk.clone(), ME, CONFIG) else { return };
-    let (first, mut records) = storage.recovered.clone();
-    append(&mut storage, Lsn(first.0 + records.len() as u64));
-    records.push(b"record".into());
+    let mut expected = storage.recovered.clone();
+    expected.records.push(b"record".into());
+    append(&mut storage, expected.last_lsn());
     drop(storage);
     if let Ok(reopened) = NodeStorage::open_on(disk, ME, CONFIG) {
-        assert_eq!(reopened.recovered, (first, records));
+        assert_eq!(reopened.recovered, expected);
     }
 });
 
@@ -133,8 +133,7 @@ fn init() {
         append(&mut storage, Lsn(lsn));
         let seed = to_input(&*disk);
         let opened = NodeStorage::open_on(directory(&seed), ME, CONFIG).expect("the seed is valid");
-        let (first_lsn, records) = &opened.recovered;
-        assert_eq!(first_lsn.0 + records.len() as u64, lsn + 1);
+        assert_eq!(opened.recovered.last_lsn(), Lsn(lsn));
         seeds.push(seed);
         storage.wal.as_ref().unwrap().rotate();
         storage.log.truncate_prefix(Lsn(lsn));

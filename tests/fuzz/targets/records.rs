@@ -40,7 +40,7 @@ fn replay<R: DeserializeOwned + Debug, T>(
     log: &[Vec<u8>],
     recover: impl FnOnce(Vec<(Lsn, R)>) -> T,
 ) {
-    _ = record::replay((Lsn(1), log.to_vec()), |records| {
+    _ = record::replay(Lsn(1), log.to_vec(), |records| {
         recover(records.inspect(|record| _ = format!("{record:?}")).collect())
     });
 }

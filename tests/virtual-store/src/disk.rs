@@ -218,8 +218,7 @@ impl Storage for Volume {
 
         let wal = replica.wal.clone().expect("a log on disk");
         let device = Arc::clone(&self.device);
-        let (first_lsn, records) = &replica.recovered;
-        let next = first_lsn.0 + records.len() as u64;
+        let next = replica.recovered.last_lsn().0 + 1;
         let log = Box::new(VirtualLog {
             wal,
             batched,

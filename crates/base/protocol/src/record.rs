@@ -49,7 +49,8 @@ pub fn decode<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, RecordError> {
 ///
 /// If a record cannot be decoded. The result of `recover` is then discarded.
 pub fn replay<R: DeserializeOwned, T>(
-    (first, records): (Lsn, Vec<Vec<u8>>),
+    first: Lsn,
+    records: Vec<Vec<u8>>,
     recover: impl FnOnce(&mut dyn Iterator<Item = (Lsn, R)>) -> T,
 ) -> Result<(T, Lsn), RecordError> {
     let last = Lsn(first.0 + records.len() as u64 - 1);

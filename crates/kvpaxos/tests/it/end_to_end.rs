@@ -130,7 +130,10 @@ async fn timeout_at_busy_leader_names_cause() {
     client.put(b("k"), b("v")).await.expect("put");
     // After a single report of no headroom, the leader answers writes with `Busy`.
     let leader = cluster.handle::<Handle>(cluster.kv_leader().await);
-    leader.request(None, Request::Headroom(0, None)).await.expect("the leader is running");
+    leader
+        .request(None, Request::Headroom { disk: 0, memory: None })
+        .await
+        .expect("the leader is running");
     let error = client.put(b("k"), b("w")).await.expect_err("the leader is busy");
     simulator::assert_choice(error.to_string().contains("is busy"), "the error says `is busy`");
 }

@@ -460,11 +460,11 @@ impl Model {
         let mut edges = Vec::new();
         let waiter = self.lockers[&locker].request_id;
         for LockSpec { name, mode } in self.lockers[&locker].missing_locks() {
-            let holders = self.holders(name).into_iter().map(|holder| (holder, true));
+            // The locker waits for the holders, and for the requests ahead of its own in the queue.
+            let holders = self.holders(name);
+            let holder_count = holders.len();
             let ahead = self.queue(name).into_iter().take_while(|(queued, _)| *queued != locker);
-            for ((blocker, blocker_mode), is_holder) in
-                holders.chain(ahead.map(|queued| (queued, false)))
-            {
+            for (index, (blocker, blocker_mode)) in holders.into_iter().chain(ahead).enumerate() {
                 let are_both_shared = *mode == LockMode::S && blocker_mode == LockMode::S;
                 if blocker != locker && !are_both_shared {
                     edges.push(WaitEdge {
@@ -473,7 +473,7 @@ impl Model {
                         requested_mode: *mode,
                         blocker,
                         blocker_mode,
-                        is_holder,
+                        is_holder: index < holder_count,
                     });
                 }
             }

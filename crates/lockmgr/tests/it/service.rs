@@ -170,6 +170,7 @@ async fn every_policy_resolves_deadlock_against_younger_session() {
         let cluster = LockService::start(policy).await;
         let older = cluster.holder("a").await;
         let younger = cluster.holder("b").await;
+
         let (granted, ()) = tokio::join!(older.acquire(exclusive("b"), WAIT), async {
             sleep(SECOND).await;
             match (policy, younger.acquire(exclusive("a"), SECOND).await) {
@@ -369,6 +370,8 @@ async fn hundreds_of_waiters_share_one_connection() {
     let a = cluster.holder("a").await;
     let b = &sessions[0];
     b.try_acquire(exclusive("b")).await.expect("a free lock");
+
+    // While 298 sessions wait for "a", the connection must still carry the handover of "b".
     tokio::select! {
         _ = join_all(sessions[2..].iter().map(|session| session.acquire(exclusive("a"), WAIT))) => {
             panic!("{} holds the lock", a.locker());

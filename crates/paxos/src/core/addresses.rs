@@ -8,14 +8,13 @@ use std::collections::BTreeMap;
 
 use protocol::NodeId;
 
-use super::{Fx, NodeRecord};
+use super::{Fx, NodeRecord, NotedAddress};
 use crate::{Config, Membership};
 
 /// The addresses that a node has taken from its configuration.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
-    /// The address of each member, with the number of the membership in which it was noted.
-    pub(super) noted: BTreeMap<NodeId, (String, u64)>,
+    pub(super) noted: BTreeMap<NodeId, NotedAddress>,
 }
 
 impl Addresses {
@@ -27,11 +26,11 @@ impl Addresses {
         fx: &mut Fx,
     ) -> BTreeMap<NodeId, String> {
         // A new node's configuration may be older than any `Move`.
-        let number = if self.noted.is_empty() { 0 } else { membership.number };
+        let noted_in = if self.noted.is_empty() { 0 } else { membership.number };
         let mut has_changed = false;
         for (node, address) in &config.addresses {
-            if self.noted.get(node).is_none_or(|(noted, _)| noted != address) {
-                self.noted.insert(*node, (address.clone(), number));
+            if self.noted.get(node).is_none_or(|noted| noted.address != *address) {
+                self.noted.insert(*node, NotedAddress { address: address.clone(), noted_in });
                 has_changed = true;
             }
         }
@@ -47,9 +46,9 @@ impl Addresses {
 
     /// Makes the addresses of `config` newer than every `Move` up to `membership`.
     pub(super) fn note_again(&mut self, config: &Config, membership: &Membership) {
-        for (node, (_, number)) in &mut self.noted {
+        for (node, noted) in &mut self.noted {
             if config.addresses.contains_key(node) {
-                *number = membership.number;
+                noted.noted_in = membership.number;
             }
         }
     }
@@ -57,11 +56,11 @@ impl Addresses {
     /// Returns the address that counts for `node`, which must be a member.
     pub(super) fn get<'a>(&'a self, node: NodeId, membership: &'a Membership) -> &'a str {
         let member = membership.member(node).expect("the node is a member");
-        let Some((configured, noted_in)) = self.noted.get(&node) else { return &member.address };
+        let Some(noted) = self.noted.get(&node) else { return &member.address };
 
         // A member gives its address up while it swaps with another, and must stay reachable.
-        if *noted_in >= member.moved_in || member.address.is_empty() {
-            configured
+        if noted.noted_in >= member.moved_in || member.address.is_empty() {
+            &noted.address
         } else {
             &member.address
         }

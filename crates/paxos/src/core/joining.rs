@@ -59,7 +59,7 @@ impl Paxos {
                 self.start_with(now, membership, fx);
             }
             Some(Outcome::Refused(why)) => fx.output_immediately(Output::Refused(why)),
-            Some(Outcome::Differs(peer, reason)) => {
+            Some(Outcome::Differs { peer, reason }) => {
                 fx.output_immediately(Output::FounderDiffers { peer, reason });
             }
             None => {}

@@ -29,8 +29,25 @@ pub enum NodeRecord {
     Roster(Box<Roster>),
     /// The newest chosen membership. Written when the node learns of it, and after each checkpoint.
     Membership(Arc<Membership>),
-    /// The configured addresses, each with the number of the membership in which it first appeared.
-    Addresses(BTreeMap<NodeId, (String, u64)>),
+    /// The configured address of each member.
+    Addresses(BTreeMap<NodeId, NotedAddress>),
+}
+
+/// An address that a node has taken from its configuration.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NotedAddress {
+    /// The configured address.
+    pub address: String,
+    /// The number of the membership in which the node has noted the address. A `Move` counts only if
+    /// it is in a later membership.
+    pub noted_in: u64,
+}
+
+/// Leaves out the names of the fields, to keep traces and dumps of the log short.
+impl fmt::Debug for NotedAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "({:?}, {})", self.address, self.noted_in)
+    }
 }
 
 /// Refuses a record with a slot beyond [`Slot::MAX`], with which recovery could overflow.

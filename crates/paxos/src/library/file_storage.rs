@@ -61,11 +61,13 @@ impl FileStorage {
 
 impl From<wal::NodeStorage> for FileStorage {
     fn from(storage: wal::NodeStorage) -> Self {
-        let (first, records) = storage.recovered;
-        let last = first.0 + records.len() as u64 - 1;
-        let recovered =
-            (first.0..).zip(records).map(|(number, data)| StoredRecord { number, data }).collect();
-        Self { log: storage.log, recovered: Some(recovered), last, first_needed: first.0 }
+        let last = storage.recovered.last_lsn().0;
+        let wal::Recovered { first_lsn, records } = storage.recovered;
+        let recovered = (first_lsn.0..)
+            .zip(records)
+            .map(|(number, data)| StoredRecord { number, data })
+            .collect();
+        Self { log: storage.log, recovered: Some(recovered), last, first_needed: first_lsn.0 }
     }
 }
 

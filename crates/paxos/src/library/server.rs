@@ -92,8 +92,13 @@ pub enum StartError {
     #[error("{0} has no address: give one for each member")]
     NoAddress(NodeId),
     /// The node's own address is invalid or in use.
-    #[error("cannot listen on {0} ({1}): free the port, or choose another address")]
-    Listen(String, io::Error),
+    #[error("cannot listen on {address} ({error}): free the port, or choose another address")]
+    Listen {
+        /// The node's address.
+        address: String,
+        /// Why the node cannot listen there.
+        error: io::Error,
+    },
 }
 
 /// Opens a node as [`Node::open`] does, and runs it until [`Handle::stop`] is called or its

@@ -66,8 +66,13 @@ pub enum Outcome {
     Founded(Arc<Membership>),
     /// The node can never vote in this group.
     Refused(Refusal),
-    /// This founder is configured differently, for this reason. Founding waits until it is not.
-    Differs(NodeId, String),
+    /// A founder is configured differently. Founding waits until it is not.
+    Differs {
+        /// The founder.
+        peer: NodeId,
+        /// How its configuration differs.
+        reason: String,
+    },
 }
 
 /// The reason why a node without a membership can never get one.
@@ -146,7 +151,7 @@ impl Founding {
             && let Some(reason) = own.difference(&other)
         {
             // Each request brings the same answer again, but the host is told only once.
-            return if is_news { Some(Outcome::Differs(from, reason)) } else { None };
+            return if is_news { Some(Outcome::Differs { peer: from, reason }) } else { None };
         }
         if other.list.get(&own.node).is_some_and(|listed| listed.disk != own.member.disk) {
             return Some(Outcome::Refused(Refusal::ReplacedWhileFounding(from)));

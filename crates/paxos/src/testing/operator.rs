@@ -123,7 +123,7 @@ impl Operator {
             && let Some(membership) = &status.membership
             && let Some(change) = task.next_change(&status, membership, replicas)
         {
-            replicas[target].push(world.now, Input::Change(membership.number, change));
+            replicas[target].push(world.now, Input::Change { expected: membership.number, change });
         }
     }
 

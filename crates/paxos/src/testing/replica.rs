@@ -44,12 +44,18 @@ pub(super) enum Input {
         must_see: u64,
     },
     /// A change, with the number of the membership that it expects.
-    Change(u64, MembershipChange),
+    Change {
+        expected: u64,
+        change: MembershipChange,
+    },
     TransferLeadership(NodeId),
     FinishWrite,
     Crash,
     Compact,
-    SendSnapshot(NodeId, u64),
+    SendSnapshot {
+        to: NodeId,
+        index: u64,
+    },
     InstallSnapshot(u64),
 }
 
@@ -500,7 +506,7 @@ impl Process {
                 let client = self.add_client(now, Request::Read { must_see });
                 self.node.read(client);
             }
-            Input::Change(expected, change) => {
+            Input::Change { expected, change } => {
                 let client = self.add_client(now, Request::Change { expected });
                 self.node.change_membership(expected, change, client);
             }
@@ -515,7 +521,7 @@ impl Process {
                 disk.saved_index = self.applied;
                 self.node.compact(self.applied);
             }
-            Input::SendSnapshot(to, index) => {
+            Input::SendSnapshot { to, index } => {
                 let data = io::Cursor::new(snapshot_bytes(index));
                 let rng = Rng::new(world.rng.next_u64());
                 self.node.send_snapshot(to, index, SlowReader { data, rng });
@@ -581,7 +587,7 @@ impl Process {
             Event::CompactionDue => self.now_or_later(Input::Compact, world),
             Event::SnapshotRequested { by } => {
                 let index = pick(&mut world.rng, &[disk.saved_index, applied]);
-                self.now_or_later(Input::SendSnapshot(by, index), world);
+                self.now_or_later(Input::SendSnapshot { to: by, index }, world);
             }
             Event::SnapshotChunk(chunk) => self.on_chunk(&chunk, world),
         }

@@ -8,8 +8,8 @@ use paxos::{
     agreement::{Accepted, Ballot, Nack, Prepare, Promise, Proposal, Record},
     core::{
         Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
-        LocalRequest, NodeRecord, PeerRequest, Probe, ProbeReply, Reply, Request, Stamp,
-        TimeoutNow, Watermark,
+        LocalRequest, NodeRecord, NotedAddress, PeerRequest, Probe, ProbeReply, Reply, Request,
+        Stamp, TimeoutNow, Watermark,
     },
     founding::{Answer, Roster},
 };
@@ -58,7 +58,9 @@ fn records_match_golden_bytes() {
         NodeRecord::VotesLost,
         roster().into(),
         NodeRecord::Membership(membership()),
-        NodeRecord::Addresses([(NodeId(2), ("d:7".into(), 1))].into()),
+        NodeRecord::Addresses(
+            [(NodeId(2), NotedAddress { address: "d:7".into(), noted_in: 1 })].into(),
+        ),
         NodeRecord::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
     ];
     let values: Vec<_> = values.map(NodeRecord::from).into_iter().chain(others).collect();

@@ -68,13 +68,20 @@ enum Choice {
     AppendSecond(usize),
 }
 
+/// A peer request that awaits its reply.
+struct PendingCall {
+    /// The index of the node that has sent the request.
+    caller: usize,
+    call: CallId,
+}
+
 /// Three nodes and the messages in flight between them. Nodes are identified by index, from 0.
 struct World {
     durable_cores: Vec<DurableCore<Paxos>>,
     now: Time,
     in_flight: Vec<Envelope>,
-    /// The caller and call id of each unanswered peer request, by request id.
-    pending_calls: BTreeMap<u64, (usize, CallId)>,
+    /// The unanswered peer requests, by request id.
+    pending_calls: BTreeMap<u64, PendingCall>,
     last_request_id: u64,
     /// The slot of each acknowledged command, by request id.
     acknowledged: BTreeMap<u64, Slot>,
@@ -174,7 +181,9 @@ impl World {
                     self.send(node, usize::from(to.0) - 1, call, Payload::Request(request));
                 }
                 Action::Reply { request_id, reply } => {
-                    if let Some((caller, call)) = self.pending_calls.remove(&request_id) {
+                    if let Some(PendingCall { caller, call }) =
+                        self.pending_calls.remove(&request_id)
+                    {
                         self.send(node, caller, call, Payload::Reply(reply));
                     }
                 }
@@ -202,7 +211,7 @@ impl World {
         match payload {
             Payload::Request(request) => {
                 self.last_request_id += 1;
-                self.pending_calls.insert(self.last_request_id, (from, call));
+                self.pending_calls.insert(self.last_request_id, PendingCall { caller: from, call });
                 self.durable_cores[to].on_request(
                     self.now,
                     self.last_request_id,

@@ -198,7 +198,7 @@ enum Proposer {
 struct Leading {
     leader: Leader,
     next_slot: Slot,
-    /// The votes that are on their way to the leader.
+    /// The votes that are on their way to the leader, each with the index of its voter.
     votes: BTreeSet<(usize, Slot)>,
     /// From the first moment at which a read here would miss a slot: the nodes that could confirm it.
     stale_read: Option<BTreeSet<NodeId>>,

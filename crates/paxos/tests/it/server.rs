@@ -366,7 +366,7 @@ fn start_names_the_cause_of_a_failure() {
         assert!(matches!(result, Err(StartError::Open(Error::Storage(_)))));
         let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
         addrs[0] = occupied.local_addr().unwrap();
-        assert!(matches!(start(NodeId(1), &addrs, &memory).await, Err(StartError::Listen(..))));
+        assert!(matches!(start(NodeId(1), &addrs, &memory).await, Err(StartError::Listen { .. })));
     });
 }
 

@@ -212,16 +212,16 @@ impl<C: Consensus> Replica<C> {
     /// Handles a report of the snapshot worker.
     pub(super) fn on_job_done(&mut self, now: Time, result: JobResult, fx: &mut Effects<Self>) {
         match result {
-            JobResult::Saved(upto, size) if self.snapshots.writing == Some(upto) => {
+            JobResult::Saved { upto, size } if self.snapshots.writing == Some(upto) => {
                 self.on_snapshot_saved(now, upto, size, fx);
             }
-            JobResult::Saved(..) => {}
+            JobResult::Saved { .. } => {}
             JobResult::Failed(upto) if self.snapshots.writing == Some(upto) => {
                 self.on_snapshot_failed(now);
             }
             JobResult::Failed(_) => self.on_download_failed(now, fx),
             JobResult::Damaged(_) => self.on_download_damaged(now, fx),
-            JobResult::Verified(upto, size) => self.on_download_verified(now, upto, size, fx),
+            JobResult::Verified { upto, size } => self.on_download_verified(now, upto, size, fx),
             JobResult::Restored(_, state) => self.install(now, &state, fx),
             JobResult::ChunkLoaded { load_id, chunk } => {
                 self.on_chunk_loaded(now, load_id, chunk, fx);
@@ -321,7 +321,7 @@ impl<C: Consensus> Replica<C> {
         self.snapshots.last_load_id += 1;
         let load_id = self.snapshots.last_load_id;
         self.snapshots.loads.insert(load_id, ChunkLoad { responder, request });
-        fx.output_immediately(Output::Job(Job::LoadChunk(load_id, request)));
+        fx.output_immediately(Output::Job(Job::LoadChunk { load_id, request }));
     }
 
     /// Replies with a chunk that the snapshot worker has read.

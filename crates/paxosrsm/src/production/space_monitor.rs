@@ -95,7 +95,7 @@ async fn report<Q, R>(
             limit = Some(if on_disk == 0 { "disk" } else { "quota" });
         }
         // The next report forgets a replica that has stopped.
-        let _ = replica.handle.request(None, Request::Headroom(headroom, memory)).await;
+        let _ = replica.handle.request(None, Request::Headroom { disk: headroom, memory }).await;
     }
     limit
 }

@@ -18,7 +18,7 @@ use net::{
 use paxos::{
     Membership,
     agreement::{self, Ballot, Record},
-    core::NodeRecord,
+    core::{NodeRecord, NotedAddress},
 };
 use protocol::{ClusterId, Lsn, NodeId, record};
 use wal::{NodeStorage, OpenError};
@@ -37,7 +37,7 @@ pub struct Survivor<M> {
     state: Restored<M>,
     membership: Arc<Membership>,
     /// The addresses with which the node was started, which may be newer than the membership's.
-    addresses: BTreeMap<NodeId, (String, u64)>,
+    addresses: BTreeMap<NodeId, NotedAddress>,
     promised: Ballot,
     /// The end of all slots that the log mentions.
     log_end: Slot,
@@ -67,8 +67,13 @@ pub enum SurvivorError {
     #[error("nothing was changed, because {0} is up: stop all members before a recovery")]
     MemberIsUp(NodeId),
     /// A server at a member's address does not accept the certificate, and so does not say who it is.
-    #[error("a member may be up at {0}: {1}")]
-    Denied(Addr, String),
+    #[error("a member may be up at {addr}: {reason}")]
+    Denied {
+        /// The member's address.
+        addr: Addr,
+        /// Why the connection was denied.
+        reason: String,
+    },
 }
 
 impl<M: StateMachine> Survivor<M> {
@@ -97,8 +102,8 @@ impl<M: StateMachine> Survivor<M> {
         let mut membership = None;
         let mut addresses = BTreeMap::new();
         let mut is_older_copy = false;
-        let (first_lsn, encoded) = &mut storage.recovered;
-        let replayed = record::replay((*first_lsn, std::mem::take(encoded)), |records| {
+        let encoded = std::mem::take(&mut storage.recovered.records);
+        let replayed = record::replay(storage.recovered.first_lsn, encoded, |records| {
             agreement::recover(records.filter_map(|(_, record)| {
                 match record {
                     NodeRecord::Agreement(record) => return Some(record),
@@ -155,7 +160,7 @@ impl<M: StateMachine> Survivor<M> {
         }
 
         match newest.snapshot {
-            Some((_, state)) => state.ok_or(OpenError::ForeignSnapshot),
+            Some(snapshot) => snapshot.contents.ok_or(OpenError::ForeignSnapshot),
             None => Ok(Restored::initial(initial)),
         }
     }
@@ -174,7 +179,7 @@ impl<M: StateMachine> Survivor<M> {
     /// Iterates over the other members, once for each address at which they may run.
     pub fn others(&self) -> impl Iterator<Item = (NodeId, &str)> {
         let members = self.membership.members().map(|(node, member)| (node, &*member.address));
-        let given = self.addresses.iter().map(|(node, (address, _))| (*node, &**address));
+        let given = self.addresses.iter().map(|(node, noted)| (*node, &*noted.address));
         members.chain(given).filter(|(node, _)| *node != self.node)
     }
 
@@ -235,7 +240,9 @@ pub async fn check_others_are_down(
             Ok(info) if info.node == node && info.cluster == cluster => {
                 Err(SurvivorError::MemberIsUp(node))
             }
-            Err(error) if error.is_denied() => Err(SurvivorError::Denied(addr, error.to_string())),
+            Err(error) if error.is_denied() => {
+                Err(SurvivorError::Denied { addr, reason: error.to_string() })
+            }
             _ => Ok(()),
         }
     };

@@ -15,7 +15,7 @@ use crate::{
     ConsensusEngine, StateMachine,
     consensus::RequestError,
     core::decode,
-    message::{ClientRequest, NodeStatus, ReplicaStatus, Reply, Request},
+    message::{ClientRequest, ConnectionStats, NodeStatus, ReplicaStatus, Reply, Request},
     production::{
         budget::{Admitted, ClientBudget, Origin},
         meter::Meter,
@@ -175,13 +175,13 @@ impl<E: ConsensusEngine> ClientService<E> {
     }
 
     fn status(&self, replica: ReplicaStatus, meter: &Meter, log: Option<&Wal>) -> NodeStatus {
-        let log = log.map(Wal::stats);
-        let accepted = self.counters.accepted.load(Relaxed);
-        let invalid_requests = self.invalid_requests.load(Relaxed);
         NodeStatus {
             replica,
-            log,
-            connections: (accepted, invalid_requests),
+            log: log.map(Wal::stats),
+            connections: ConnectionStats {
+                accepted: self.counters.accepted.load(Relaxed),
+                invalid_requests: self.invalid_requests.load(Relaxed),
+            },
             requests: meter.read(),
         }
     }

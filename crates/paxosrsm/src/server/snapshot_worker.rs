@@ -32,7 +32,7 @@ pub(super) struct SnapshotQueue {
 
 impl SnapshotQueue {
     pub(super) fn submit(&self, job: Job) {
-        let queue = if matches!(job, Job::LoadChunk(..)) { &self.reads } else { &self.others };
+        let queue = if matches!(job, Job::LoadChunk { .. }) { &self.reads } else { &self.others };
         // Fails only if the worker has stopped.
         let _ = queue.send(job);
     }
@@ -101,7 +101,7 @@ impl SnapshotWorker {
     fn run(&self, job: Job) -> io::Result<Option<JobResult>> {
         let result = match job {
             Job::Save { upto, keep, payload } => self.save(upto, keep, payload),
-            Job::LoadChunk(load_id, request) => {
+            Job::LoadChunk { load_id, request } => {
                 JobResult::ChunkLoaded { load_id, chunk: self.load_chunk(request) }
             }
             Job::WriteChunk(request, bytes) => self.write_chunk(request, &bytes),
@@ -128,7 +128,7 @@ impl SnapshotWorker {
         match self.snapshots.save(upto.0, payload.into_payload()) {
             Ok(size) => {
                 self.on_durable("wrote", upto, keep, size);
-                JobResult::Saved(upto, size)
+                JobResult::Saved { upto, size }
             }
             Err(error) => {
                 self.log_failure("write", upto, &error);
@@ -165,7 +165,7 @@ impl SnapshotWorker {
         match self.snapshots.finish(upto.0) {
             Ok(size) => {
                 self.on_durable("downloaded", upto, keep, size);
-                JobResult::Verified(upto, size)
+                JobResult::Verified { upto, size }
             }
             Err(error) => {
                 self.log_failure("install", upto, &error);

@@ -109,7 +109,7 @@ fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
     let limit_bytes = 1_000_000;
     let data_limit_bytes = u64::MAX;
     let memory = MemoryUse { limit_bytes, data_limit_bytes, ..MemoryUse::default() };
-    node.call(None, Request::Headroom(u64::MAX, Some(memory)));
+    node.call(None, Request::Headroom { disk: u64::MAX, memory: Some(memory) });
     let Some(SentCall { request: Request::PeerHeadroom(headroom), .. }) = node.sent.pop() else {
         panic!("no report")
     };

@@ -12,8 +12,8 @@ use paxosrsm::{
     consensus::{RequestError, Role, Slot, Status},
     memory::Overhead,
     message::{
-        ClientReply, EntryHashes, NodeStatus, PeerHashes, ReplicaStatus, Reply, Request,
-        SnapshotFileChunk, SnapshotReply,
+        ClientReply, ConnectionStats, EntryHashes, NodeStatus, PeerHashes, ReplicaStatus, Reply,
+        Request, SnapshotFileChunk, SnapshotReply,
     },
     sessions::{ClientId, Command, Response, Sessions},
     single_node::SingleNodeRecord,
@@ -164,7 +164,8 @@ fn status() -> NodeStatus {
         failed_commands: 2,
         pending_commands: 3,
     };
-    NodeStatus { replica, log: Some(log), connections: (7, 8), requests }
+    let connections = ConnectionStats { accepted: 7, invalid_requests: 8 };
+    NodeStatus { replica, log: Some(log), connections, requests }
 }
 
 #[test]
@@ -219,7 +220,7 @@ fn replica_messages_match_golden_bytes() {
             | Request::Subscribe
             | Request::SendHashes
             | Request::JobDone(_)
-            | Request::Headroom(..)
+            | Request::Headroom { .. }
             | Request::WallClock(_),
     );
 
@@ -303,8 +304,8 @@ fn decoding_random_bytes_never_panics() {
             assert_eq!(response.to_bytes(), random_bytes);
         }
         // A checksum protects snapshots, but `restore` must still tolerate any input.
-        drop(paxosrsm::state_machine::restore::<Sessions<CommandRecorder>>(&random_bytes));
-        drop(protocol::record::decode::<SingleNodeRecord>(&random_bytes));
+        let _ = paxosrsm::state_machine::restore::<Sessions<CommandRecorder>>(&random_bytes);
+        let _ = protocol::record::decode::<SingleNodeRecord>(&random_bytes);
     });
 }
 

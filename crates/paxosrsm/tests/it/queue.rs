@@ -158,7 +158,11 @@ async fn write_under_faults() {
         }
     };
 
-    let faults = async { (inject_faults(&group, &client, &pushed).await, is_done.set(true)) };
+    let faults = async {
+        let nodes = inject_faults(&group, &client, &pushed).await;
+        is_done.set(true);
+        nodes
+    };
     let _nodes = tokio::join!(faults, join_all((0..WRITERS).map(write)));
 
     let jobs = client.query(()).await.unwrap();

@@ -150,8 +150,8 @@ fn log_is_truncated_only_after_the_snapshot_is_durable() {
     submit(&mut node, "b");
     assert_eq!(node.core().consensus().status().floor, Slot(0), "no snapshot is durable yet");
     // A single node keeps its log until a second snapshot is durable.
-    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
-    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
+    call(&mut node, Request::JobDone(JobResult::Saved { upto: Slot(1), size: 1 }));
+    call(&mut node, Request::JobDone(JobResult::Saved { upto: Slot(1), size: 1 }));
     assert_eq!(
         node.core().consensus().status().floor,
         Slot(0),
@@ -208,7 +208,7 @@ fn snapshot_that_keeps_failing_is_retried_with_growing_bounded_pauses() {
     };
     let pauses = [(); 10].map(|()| millis_until(&mut node, JobResult::Failed).unwrap());
     assert_eq!(pauses, [0, 0, 500, 1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]);
-    assert_eq!(millis_until(&mut node, |upto| JobResult::Saved(upto, 1)), Some(30_000));
+    assert_eq!(millis_until(&mut node, |upto| JobResult::Saved { upto, size: 1 }), Some(30_000));
     let pauses = [(); 3].map(|()| millis_until(&mut node, JobResult::Failed).unwrap());
     assert_eq!(pauses, [0, 0, 500], "a success resets the pause");
 }
@@ -220,7 +220,7 @@ fn single_node_keeps_log_since_previous_snapshot() {
     for index in 1..4 {
         submit(&mut node, "a");
         let Some(Output::Job(Job::Save { upto, keep, .. })) = node.outputs.pop() else { panic!() };
-        call(&mut node, Request::JobDone(JobResult::Saved(upto, 1)));
+        call(&mut node, Request::JobDone(JobResult::Saved { upto, size: 1 }));
         assert_eq!([keep, node.core().consensus().status().floor], [Slot(index - 1); 2]);
     }
 }
@@ -286,7 +286,7 @@ fn snapshot_is_taken_on_request() {
     assert_eq!(request_snapshot(&mut node, 2), None);
     let (upto, _) = take_pending_snapshot(&mut node).expect("a failed write is retried");
 
-    call(&mut node, Request::JobDone(JobResult::Saved(upto, 1)));
+    call(&mut node, Request::JobDone(JobResult::Saved { upto, size: 1 }));
     assert_eq!(request_snapshot(&mut node, 2), Some(Slot(2)));
     assert_eq!(request_snapshot(&mut node, 1), Some(Slot(2)));
     assert!(node.outputs.is_empty(), "the existing snapshot is reused");
@@ -297,7 +297,7 @@ fn snapshot_is_taken_on_request() {
 fn concurrent_chunk_loads_are_bounded() {
     let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
-    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
+    call(&mut node, Request::JobDone(JobResult::Saved { upto: Slot(1), size: 1 }));
     node.outputs.clear();
     let is_unavailable = |node: &mut Node, upto| {
         let reply = call(node, Request::Chunk(ChunkRequest { tag: upto, offset: 0 }));
@@ -313,7 +313,7 @@ fn concurrent_chunk_loads_are_bounded() {
     let request = Request::Chunk(ChunkRequest { tag: Slot(1), offset: 0 });
     assert_eq!(call(&mut node, request.clone()), Some(Reply::Error(RequestError::Busy)));
 
-    let Some(Output::Job(Job::LoadChunk(load_id, _))) = node.outputs.pop() else {
+    let Some(Output::Job(Job::LoadChunk { load_id, .. })) = node.outputs.pop() else {
         panic!("expected a chunk load")
     };
     let chunk = Some(LoadedChunk { total: 1, bytes: "x".into() });
@@ -345,7 +345,7 @@ fn snapshots_become_rarer_as_state_grows() {
         submit(&mut node, "0123456789");
         if let Some((upto, file)) = take_pending_snapshot(&mut node) {
             taken += 1;
-            call(&mut node, Request::JobDone(JobResult::Saved(upto, file.len() as u64)));
+            call(&mut node, Request::JobDone(JobResult::Saved { upto, size: file.len() as u64 }));
         }
     }
     assert!((5..=20).contains(&taken), "{taken} snapshots for a thousand commands");
@@ -388,7 +388,7 @@ fn restarted_group_of_one_truncates_at_first_snapshot() {
         let Some(Output::Job(Job::Save { upto, payload, .. })) = node.outputs.pop() else {
             panic!("no snapshot was started")
         };
-        node.call(None, Request::JobDone(JobResult::Saved(upto, 1)));
+        node.call(None, Request::JobDone(JobResult::Saved { upto, size: 1 }));
         assert_eq!(node.core().consensus().status().floor, previous);
 
         // This command's record notes that all slots in the snapshot are committed.
@@ -406,7 +406,7 @@ fn full_replica_compacts_without_further_commands() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     let intervals_until_snapshot = |node: &mut Node| {
         (1..1000).find(|_| {
-            call(node, Request::Headroom(0, None));
+            call(node, Request::Headroom { disk: 0, memory: None });
             take_pending_snapshot(node).is_some()
         })
     };
@@ -414,7 +414,7 @@ fn full_replica_compacts_without_further_commands() {
     assert_eq!(intervals_until_snapshot(&mut node), Some(1));
     call(&mut node, Request::JobDone(JobResult::Failed(Slot(1))));
     assert_eq!(intervals_until_snapshot(&mut node), Some(100), "the failed snapshot is retried");
-    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 50 << 20)));
+    call(&mut node, Request::JobDone(JobResult::Saved { upto: Slot(1), size: 50 << 20 }));
     assert_eq!(intervals_until_snapshot(&mut node), None, "the state has not changed");
     submit(&mut node, "b");
     assert_eq!(intervals_until_snapshot(&mut node), Some(150), "the state may have shrunk");

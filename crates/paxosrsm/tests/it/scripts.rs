@@ -96,7 +96,7 @@ impl Runner for Harness {
             }
             "sync_snapshot" => {
                 let Restored { applied, size, .. } = restored?;
-                self.node.call(None, Request::JobDone(JobResult::Saved(applied, size)));
+                self.node.call(None, Request::JobDone(JobResult::Saved { upto: applied, size }));
             }
             "restore" => *self = Self::start(restored?),
             "state" => {

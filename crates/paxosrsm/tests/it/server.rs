@@ -40,8 +40,7 @@ async fn open(
         let mut bytes = Vec::new();
         protocol::record::encode(&record, &mut bytes);
         storage.log.append(&bytes);
-        let (_, recovered) = &mut storage.recovered;
-        recovered.push(bytes);
+        storage.recovered.records.push(bytes);
     }
     storage.cluster.save_id(protocol::ClusterId(CLUSTER)).expect("the id is saved");
     let builder = paxosrsm::Server::builder(ME, members)

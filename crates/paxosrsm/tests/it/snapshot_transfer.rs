@@ -37,6 +37,13 @@ struct ChunkCall {
     offset: u64,
 }
 
+/// A `Fetch` that the replica has sent, and a reply that is not delivered yet.
+struct FetchCall {
+    peer: NodeId,
+    call: CallId,
+    reply: Reply<paxos::core::Reply>,
+}
+
 pub(super) struct Follower(pub(super) Driver<Replica<Paxos>>);
 
 impl Follower {
@@ -88,31 +95,31 @@ impl Follower {
     /// Makes the replica send a `Fetch`, and answers as a peer whose log holds the slots
     /// `floor..end`.
     pub(super) fn answer_fetch(&mut self, floor: Slot, end: Slot) {
-        let (peer, call, reply) = self.await_fetch(floor, end);
+        let FetchCall { peer, call, reply } = self.await_fetch(floor, end);
         self.reply(peer, call, reply);
     }
 
     /// Like `answer_fetch`, but returns the answer instead of delivering it.
-    fn await_fetch(
-        &mut self,
-        floor: Slot,
-        end: Slot,
-    ) -> (NodeId, CallId, Reply<paxos::core::Reply>) {
+    fn await_fetch(&mut self, floor: Slot, end: Slot) -> FetchCall {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
         let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
         self.0.call(Some(LEADER), Request::Consensus(paxos::testing::stamped(heartbeat)));
         self.wait(100);
-        let mut requests = self.0.sent.iter().map(|sent| &sent.request);
-        let fetch = requests.position(|r| {
-            matches!(r, Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Fetch(_))))
+
+        let fetch = self.0.sent.iter().position(|sent| {
+            matches!(
+                sent.request,
+                Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Fetch(_)))
+            )
         });
         let SentCall { to: peer, call, .. } =
             self.0.sent.remove(fetch.expect("the replica fetches"));
+
         let value = Value::batch(&[Bytes::from(vec![0; COMMAND_BYTES])]);
         let chosen = (floor.0..end.0).map(|slot| (Slot(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
-        (peer, call, Reply::Consensus(reply.into()))
+        FetchCall { peer, call, reply: Reply::Consensus(reply.into()) }
     }
 
     fn offer_snapshot(&mut self) {
@@ -157,7 +164,7 @@ impl Follower {
     fn start_decoding(&mut self) {
         self.offer_snapshot();
         self.download();
-        self.report(JobResult::Verified(UPTO, TOTAL));
+        self.report(JobResult::Verified { upto: UPTO, size: TOTAL });
     }
 
     /// Reports the peers' snapshot as decoded. Its state holds no commands.
@@ -178,7 +185,7 @@ impl Follower {
         self.answer_fetch(Slot(0), Slot(index));
         self.0.call(None, Request::Snapshot { covering: Slot(index) });
         assert!(matches!(self.take_last_job(), Some(Job::Save { .. })));
-        self.report(JobResult::Saved(Slot(index), TOTAL));
+        self.report(JobResult::Saved { upto: Slot(index), size: TOTAL });
         self.floor()
     }
 
@@ -195,7 +202,9 @@ impl Follower {
     #[track_caller]
     fn serve_chunk_of(&mut self, index: u64, total: u64) {
         self.0.call(Some(OTHER), ChunkRequest { tag: Slot(index), offset: 0 }.into());
-        let Some(Job::LoadChunk(id, _)) = self.take_last_job() else { panic!("no chunk is read") };
+        let Some(Job::LoadChunk { load_id: id, .. }) = self.take_last_job() else {
+            panic!("no chunk is read")
+        };
         let chunk = Some(LoadedChunk { total, bytes: Bytes::from("x") });
         self.report(JobResult::ChunkLoaded { load_id: id, chunk });
     }
@@ -296,7 +305,7 @@ fn source_replaces_damaged_snapshot() {
     assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, keep: Slot(5), .. })));
     let reply = node.0.call(Some(OTHER), ChunkRequest { tag: UPTO, offset: 0 }.into());
     assert!(matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. }))));
-    node.report(JobResult::Saved(UPTO, TOTAL));
+    node.report(JobResult::Saved { upto: UPTO, size: TOTAL });
     node.serve_chunk(UPTO.0);
 }
 
@@ -337,7 +346,7 @@ fn log_is_kept_only_briefly_when_it_makes_memory_short() {
             data_limit_bytes,
             ..MemoryUse::default()
         };
-        node.0.call(None, Request::Headroom(u64::MAX, Some(memory)));
+        node.0.call(None, Request::Headroom { disk: u64::MAX, memory: Some(memory) });
         assert_eq!(node.floor(), floor, "with {resident_bytes} bytes");
     }
 }
@@ -350,9 +359,10 @@ fn download_outlasts_full_memory_but_not_a_full_disk() {
         data_limit_bytes: 4,
         ..MemoryUse::default()
     };
-    for (headroom, floor) in
-        [(Request::Headroom(u64::MAX, Some(memory)), 10), (Request::Headroom(0, None), 20)]
-    {
+    for (headroom, floor) in [
+        (Request::Headroom { disk: u64::MAX, memory: Some(memory) }, 10),
+        (Request::Headroom { disk: 0, memory: None }, 20),
+    ] {
         let mut node = Follower::new();
         node.snapshot_at(10);
         node.serve_chunk(10);
@@ -370,7 +380,7 @@ fn source_of_a_snapshot_is_asked_for_its_log_before_another_download_starts() {
     node.finish_decoding();
     // The source is the leader. It does not answer, and the other peer has truncated its log.
     let mut miss_the_source = || {
-        let (peer, call, _) = node.await_fetch(Slot(20), Slot(20));
+        let FetchCall { peer, call, .. } = node.await_fetch(Slot(20), Slot(20));
         assert_eq!(peer, LEADER);
         node.0.on_call_failed(peer, call);
         node.answer_fetch(Slot(20), Slot(20));
@@ -394,7 +404,7 @@ fn snapshot_file_is_kept_for_downloading_peer() {
     node.answer_fetch(Slot(0), Slot(14));
     node.0.call(None, Request::Snapshot { covering: Slot(14) });
     assert!(matches!(node.take_last_job(), Some(Job::Save { keep: Slot(10), .. })));
-    node.report(JobResult::Saved(Slot(14), TOTAL));
+    node.report(JobResult::Saved { upto: Slot(14), size: TOTAL });
     node.serve_chunk(10);
 }
 
@@ -436,8 +446,8 @@ fn entries_committed_during_decoding_are_applied_once() {
         let mut node = Follower::new();
         node.offer_snapshot();
         node.download();
-        let (peer, call, page) = node.await_fetch(Slot(0), Slot(end));
-        node.report(JobResult::Verified(UPTO, TOTAL));
+        let FetchCall { peer, call, reply: page } = node.await_fetch(Slot(0), Slot(end));
+        node.report(JobResult::Verified { upto: UPTO, size: TOTAL });
         node.reply(peer, call, page);
         node.finish_decoding();
         assert_eq!(
@@ -454,7 +464,7 @@ fn replica_that_catches_up_during_verification_keeps_its_state() {
     node.offer_snapshot();
     node.download();
     node.answer_fetch(Slot(0), UPTO);
-    node.report(JobResult::Verified(UPTO, TOTAL));
+    node.report(JobResult::Verified { upto: UPTO, size: TOTAL });
     assert!(node.0.core().machine::<CommandRecorder>().is_some());
     assert_eq!(node.floor(), UPTO.0);
 }

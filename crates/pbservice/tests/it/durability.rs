@@ -171,8 +171,7 @@ fn records(cluster: &mut TestCluster, node: NodeId) -> Vec<Record> {
     let disk = Arc::new(cluster.disk(node).crash_image(0));
     let storage = NodeStorage::open_on(disk, node, wal::Config::small()).expect("open storage");
     let read = |bytes: &Vec<u8>| protocol::record::decode(bytes).expect("decode");
-    let (_, records) = &storage.recovered;
-    records.iter().map(read).collect()
+    storage.recovered.records.iter().map(read).collect()
 }
 
 /// Joining with a new log and becoming the first primary can each write `Record::StartedEmpty`. A

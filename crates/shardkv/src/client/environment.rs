@@ -15,6 +15,17 @@ use tokio::{runtime::Handle, time::Instant};
 
 use super::{Connections, Error, addrs};
 
+/// The replica to which an [attempt](Environment::attempt) goes.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplicaAddr<'a> {
+    /// The replica's group.
+    pub gid: Gid,
+    /// The node that runs the replica.
+    pub node: NodeId,
+    /// The node's address in the shard map.
+    pub addr: &'a str,
+}
+
 /// The surroundings of a [`Client`](super::Client): tokio and real connections, or a simulator.
 pub trait Environment: Send + Sync {
     /// Returns the time of a clock that never goes back.
@@ -35,11 +46,11 @@ pub trait Environment: Send + Sync {
     /// Records a rare event, such as a limit that was reached.
     fn trace(&self, event: &'static str);
 
-    /// Sends `request` once, to the replica with this group, node id and address. `retries` holds the
-    /// failures of the operation that ends at `deadline`.
+    /// Sends `request` once to `replica`. `retries` holds the failures of the operation that ends at
+    /// `deadline`.
     fn attempt<'a>(
         &'a self,
-        replica: (Gid, NodeId, &str),
+        replica: ReplicaAddr<'_>,
         request: ClientRequest,
         deadline: Time,
         retries: &'a mut Retries,
@@ -148,7 +159,7 @@ impl Environment for Tokio {
 
     fn attempt<'a>(
         &'a self,
-        (gid, node, addr): (Gid, NodeId, &str),
+        ReplicaAddr { gid, node, addr }: ReplicaAddr<'_>,
         request: ClientRequest,
         _: Time, // `retries` has the same deadline, on tokio's clock.
         retries: &'a mut Retries,

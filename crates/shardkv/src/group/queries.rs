@@ -2,7 +2,7 @@
 
 use shardmaster::{ConfigNum, Gid, ShardId};
 
-use super::{Group, Phase};
+use super::{FormerEntry, Group, Phase};
 use crate::{
     attachment::Attachment,
     command::{
@@ -61,7 +61,7 @@ impl<A: Attachment> Group<A> {
     pub(crate) fn pending_migrations(&self) -> PendingMigrations {
         let mut frozen = Vec::new();
         let mut dropped = Vec::new();
-        for (shard, config, copy) in self.former() {
+        for FormerEntry { shard, config, copy } in self.former() {
             if copy.is_dropped {
                 dropped.push((shard, config));
             } else if copy.to.is_some() {

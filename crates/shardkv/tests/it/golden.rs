@@ -11,7 +11,7 @@ use layer_suites::{add_messages, direct::members};
 use shardkv::{
     CloseRequest, Command, ConfigNum, FrozenCopy, Gid, GroupOverview, GroupStats, IncomingShard,
     MigratorCommand, PendingMigrations, Query, QueryResult, Response, ShardId, Version, WrongGroup,
-    layer::ClosedRequests,
+    layer::{ClosedRequests, SessionItem},
     transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 
@@ -38,7 +38,13 @@ fn closed() -> ClosedRequests {
 fn items() -> Vec<TransferItem> {
     let version = Version(300);
     let entry = Entry { value: b("v"), version, deadline: Some(Timestamp(900)) };
-    let session = |response| TransferItem::Session((ClientId::lowest(300), closed(), response));
+    let session = |response| {
+        TransferItem::Session(SessionItem {
+            client: ClientId::lowest(300),
+            closed: closed(),
+            response,
+        })
+    };
     vec![
         TransferItem::Key(b("k"), entry),
         TransferItem::Deleted(b("k")),

@@ -182,7 +182,7 @@ impl<'a> State<'a> {
             }
 
             let kept = self.harness.groups.values().any(|group| {
-                group.former().any(|(shard_id, _, former)| shard_id == shard && !former.is_dropped)
+                group.former().any(|former| former.shard == shard && !former.copy.is_dropped)
             });
             if serving.is_empty() && !kept {
                 return Err(format!("no lost shards: no group has a copy of {shard}"));

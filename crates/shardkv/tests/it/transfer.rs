@@ -120,7 +120,7 @@ fn returning_shard_keeps_writes_and_sessions() {
     assert_eq!(write(harness.group(1), id(1, 2), append("0k", "b")), written(2), "a duplicate");
     assert_eq!(value(harness.group(1), "0k"), Some(b("ab")));
     // The copy from the first migration is kept until it is dropped, and does not interfere.
-    let former: Vec<ConfigNum> = harness.group(1).former().map(|(_, config, _)| config).collect();
+    let former: Vec<ConfigNum> = harness.group(1).former().map(|former| former.config).collect();
     assert_eq!(former, [ConfigNum(2)]);
     harness.assign(0, 2);
     harness.finish_migrations();
@@ -165,7 +165,7 @@ fn unassigned_shards_are_kept_for_next_group() {
     for next in [1, 2] {
         harness.change(Change::Leave { gids: [Gid(1)].into(), allow_empty: true });
         harness.finish_migrations();
-        let kept = harness.group(1).former().filter(|(.., copy)| !copy.is_dropped).count();
+        let kept = harness.group(1).former().filter(|former| !former.copy.is_dropped).count();
         assert_eq!((harness.group(1).owned().count(), kept), (0, 4), "owned and kept shards");
         harness.change(joining(&[next]));
         harness.finish_migrations();
@@ -263,7 +263,7 @@ fn dropped_shard_is_freed_in_batches() {
         assert_eq!(group.apply(command), Response::Ok);
         let query = Query::Chunk { shard, config, from: TransferCursor::Start };
         let is_dropped = group.query(query) == QueryResult::NoSuchShard;
-        (group.former().next().map(|(.., former)| former.shard.table().len()), is_dropped)
+        (group.former().next().map(|former| former.copy.shard.table().len()), is_dropped)
     };
 
     assert_eq!(

@@ -52,7 +52,7 @@ impl Error {
             self,
             Self::Store(shardkv::Error::OutcomeUnknown)
                 | Self::Lock(lockmgr::Error::OutcomeUnknown)
-                | Self::Transaction(OutcomeUnknown(_) | Forgotten(_) | StatusUnavailable(..))
+                | Self::Transaction(OutcomeUnknown(_) | Forgotten(_) | StatusUnavailable { .. })
         )
     }
 }

@@ -130,7 +130,7 @@ impl From<SurvivorError> for RecoveryError {
         match error {
             SurvivorError::Open(error) => Self::Open(error.into()),
             SurvivorError::MemberIsUp(node) => Self::MemberIsUp(node),
-            SurvivorError::Denied(..) => Self::Unreachable(error.to_string()),
+            SurvivorError::Denied { .. } => Self::Unreachable(error.to_string()),
             error => Self::refused(error),
         }
     }

@@ -218,7 +218,7 @@ pub fn read_keys(storage: Arc<dyn Storage>) -> Result<BTreeMap<Bytes, Entry>, Re
 
     let mut keys = BTreeMap::new();
     // A group that finds itself outdated stops serving, and keeps its shards without an owner.
-    for (.., former) in state.group().former() {
+    for former in state.group().former().map(|former| former.copy) {
         if !former.to.is_some() && !former.is_dropped {
             keys.extend(former.shard.table().iter_from(&[]));
         }

@@ -194,7 +194,7 @@ impl From<txn2pc::Error> for CliError {
     fn from(error: txn2pc::Error) -> Self {
         use txn2pc::Error as E;
         let exit = match error {
-            E::OutcomeUnknown(_) | E::Forgotten(_) | E::StatusUnavailable(..) => Exit::Unknown,
+            E::OutcomeUnknown(_) | E::Forgotten(_) | E::StatusUnavailable { .. } => Exit::Unknown,
             E::Aborted(_) | E::Contended | E::TooLarge => Exit::Refused,
             E::Store(error) => return error.into(),
         };

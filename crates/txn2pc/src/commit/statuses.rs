@@ -255,7 +255,7 @@ impl StoredStatuses {
 
     /// Adds an item from the shard's old owner.
     pub(crate) fn install(&mut self, item: SessionItem<StoredStatus>) {
-        if let (client, _, Some((seq, ref status))) = item
+        if let SessionItem { client, response: Some((seq, ref status)), .. } = item
             && self.get(TxnId { client, seq }).is_none()
         {
             self.contents.insert(TxnId { client, seq }, status);

@@ -63,7 +63,8 @@ impl Leader {
     /// refused for space.
     fn admits(&mut self, command: &Command) -> bool {
         for _ in 0..10 {
-            self.driver.call(None, Request::Headroom(1 << 40, Some(self.memory())));
+            self.driver
+                .call(None, Request::Headroom { disk: 1 << 40, memory: Some(self.memory()) });
             let request = self.driver.submit(None, Request::command(command.to_bytes()));
             self.driver.sync();
             match self.driver.take_reply(request) {

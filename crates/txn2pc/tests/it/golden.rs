@@ -8,7 +8,8 @@ use bytes::Bytes;
 use layer_suites::{add_messages, b, direct::pending_migrations};
 use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{
-    ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup, layer::ClosedRequests,
+    ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup,
+    layer::{ClosedRequests, SessionItem},
     transfer::TransferCursor,
 };
 use simulator::Golden;
@@ -102,7 +103,11 @@ fn items() -> Vec<ShardTxnsItem> {
     let participants = vec![ShardId(1), ShardId(300)];
     let finished = |outcome| StoredStatus::finished(outcome, participants.clone());
     let client = |status| {
-        ShardTxnsItem::Session((ClientId::lowest(300), ClosedRequests::below(SeqNum(2)), status))
+        ShardTxnsItem::Session(SessionItem {
+            client: ClientId::lowest(300),
+            closed: ClosedRequests::below(SeqNum(2)),
+            response: status,
+        })
     };
     let intent = Intent {
         participants: participants.clone(),

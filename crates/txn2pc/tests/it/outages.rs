@@ -150,7 +150,7 @@ async fn status_is_unavailable_while_participants_are_away() {
     tokio::time::pause();
     for handle in &handles {
         for result in [client.status(handle).await, client.resolve(handle).await] {
-            assert!(matches!(result, Err(Error::StatusUnavailable(..))), "{result:?}");
+            assert!(matches!(result, Err(Error::StatusUnavailable { .. })), "{result:?}");
         }
     }
 }

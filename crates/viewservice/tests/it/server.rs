@@ -172,11 +172,15 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     assert_eq!(counters.snapshot()["open"], 0);
 }
 
+/// Two servers, and a client of their view service.
+struct Pair {
+    client: ViewClient,
+    first: TestServer,
+    second: TestServer,
+}
+
 /// Starts two servers and waits until they are an acknowledged pair.
-async fn form_pair(
-    network: &Arc<dyn Network>,
-    addr: &Addr,
-) -> (ViewClient, TestServer, TestServer) {
+async fn form_pair(network: &Arc<dyn Network>, addr: &Addr) -> Pair {
     let client = ViewClient::new(Arc::clone(network), addr.clone());
     let mut first = TestServer::new(network, addr, 1);
     let mut second = TestServer::new(network, addr, 2);
@@ -184,7 +188,7 @@ async fn form_pair(
         is_acknowledged(status, (2, 1, 2))
     })
     .await;
-    (client, first, second)
+    Pair { client, first, second }
 }
 
 #[tokio::test]
@@ -195,7 +199,7 @@ async fn killed_service_recovers_view_and_incarnations() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let service = open(Arc::clone(&network), &Addr::any(), storage(&path).await).await;
     let addr = service.addr.clone();
-    let (client, mut first, mut second) = form_pair(&network, &addr).await;
+    let Pair { client, mut first, mut second } = form_pair(&network, &addr).await;
     let before = client.status().await.expect("call");
 
     // No graceful shutdown, as with kill -9.
@@ -228,7 +232,7 @@ async fn service_outage_causes_no_view_change() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let mut service = open(Arc::clone(&network), &Addr::any(), storage()).await;
     let addr = service.addr.clone();
-    let (client, mut first, mut second) = form_pair(&network, &addr).await;
+    let Pair { client, mut first, mut second } = form_pair(&network, &addr).await;
     let before = client.status().await.expect("call");
 
     for round in 1..=10 {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use crate::OpenError;
-use crate::disk::{Disk, DiskFile, DiskUsage, replaced};
+use crate::disk::{Disk, DiskFile, DiskUsage, FileUsage, replaced};
 
 /// Bytes that [`RealDisk`] frees at once when it removes a file gradually.
 const REMOVAL_STEP_BYTES: u64 = 8 << 20;
@@ -255,7 +255,7 @@ impl Disk for RealDisk {
         let mut files = Vec::new();
         for name in self.list().ok()? {
             if let Ok(metadata) = fs::metadata(self.dir.join(&name)) {
-                files.push((name, metadata.len()));
+                files.push(FileUsage { name, len: metadata.len() });
             }
         }
         Some(DiskUsage { free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize), files })

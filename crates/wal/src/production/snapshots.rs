@@ -283,10 +283,19 @@ fn index_of(name: &str) -> Option<u64> {
 /// The result of [`SnapshotStore::newest`].
 #[derive(Debug)]
 pub struct NewestSnapshot<T> {
-    /// Index and contents of the newest valid snapshot, if any.
-    pub snapshot: Option<(u64, T)>,
+    /// The newest intact snapshot, if any.
+    pub snapshot: Option<IntactSnapshot<T>>,
     /// An error message for each newer snapshot that could not be read.
     pub skipped: Vec<String>,
+}
+
+/// A snapshot whose file was read and found intact.
+#[derive(Debug, PartialEq, Eq)]
+pub struct IntactSnapshot<T> {
+    /// The index of the snapshot.
+    pub index: u64,
+    /// The decoded payload.
+    pub contents: T,
 }
 
 /// The snapshot files of one replica.
@@ -407,8 +416,9 @@ impl SnapshotStore {
         let mut skipped = Vec::new();
         for index in self.list()? {
             match self.read(index, decode) {
-                Ok(decoded) => {
-                    return Ok(NewestSnapshot { snapshot: Some((index, decoded)), skipped });
+                Ok(contents) => {
+                    let snapshot = Some(IntactSnapshot { index, contents });
+                    return Ok(NewestSnapshot { snapshot, skipped });
                 }
                 Err(error) => {
                     skipped.push(format!("cannot read {}: {error}", file_name(index)));

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::disk::DiskUsage;
+use crate::disk::{DiskUsage, FileUsage};
 use crate::format::segment_number;
 
 /// The interval at which the space is measured and a [`WriteBudget`] is refilled.
@@ -78,7 +78,7 @@ impl Space {
         let mut log_bytes = 0;
         let mut unfinished_bytes = 0;
         let mut snapshot_bytes = 0;
-        for (name, len) in &usage.files {
+        for FileUsage { name, len } in &usage.files {
             if segment_number(name).is_some() {
                 log_bytes += len;
             } else if name.ends_with(".tmp") {

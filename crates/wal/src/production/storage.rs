@@ -10,7 +10,9 @@ use crate::production::snapshots::SnapshotStore;
 use crate::production::space::DEFAULT_QUOTA_BYTES;
 use crate::production::versions::check_versions;
 use crate::testing::sim_disk::SimDisk;
-use crate::{Config, Disk, FileLog, MemoryLog, OpenError, RealDisk, Wal, random_disk_id};
+use crate::{
+    Config, Disk, FileLog, MemoryLog, OpenError, RealDisk, Recovered, Wal, random_disk_id,
+};
 
 /// The executor for a server's snapshot I/O.
 #[derive(Clone)]
@@ -39,8 +41,8 @@ pub struct NodeStorage {
     pub group: Gid,
     /// Log for new records.
     pub log: Box<dyn Log + Send>,
-    /// The first retained LSN, and the records from there on.
-    pub recovered: (Lsn, Vec<Vec<u8>>),
+    /// The records that `log` had when it was opened.
+    pub recovered: Recovered,
     /// The replica's snapshots.
     pub snapshots: Arc<SnapshotStore>,
     /// The file with the cluster id, which also notes whether the log has had records.
@@ -107,7 +109,7 @@ impl NodeStorage {
             group,
             wal: Some(Arc::clone(log.wal())),
             log: Box::new(log),
-            recovered: (recovered.first_lsn, recovered.records),
+            recovered,
             snapshots: Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster))),
             cluster,
             snapshot_executor: SnapshotExecutor::Thread,
@@ -147,7 +149,7 @@ impl NodeStorage {
         let storage = Self {
             group,
             log: Box::new(log),
-            recovered: (first_lsn, records),
+            recovered: Recovered { first_lsn, records },
             snapshots: Arc::new(snapshots),
             cluster,
             ..Self::in_memory(random_disk_id().0)
@@ -158,8 +160,7 @@ impl NodeStorage {
 
     /// Returns whether the log has ever had a record, even if all its records are truncated.
     fn has_records(&self) -> bool {
-        let (first_lsn, records) = &self.recovered;
-        *first_lsn > Lsn(1) || !records.is_empty()
+        self.recovered.first_lsn > Lsn(1) || !self.recovered.records.is_empty()
     }
 
     /// Checks that the log is not lost, and lets later starts check that too. A server calls this
@@ -190,7 +191,7 @@ impl NodeStorage {
         Self {
             group: Gid::NONE,
             log: Box::new(MemoryLog::default()),
-            recovered: (Lsn(1), Vec::new()),
+            recovered: Recovered { first_lsn: Lsn(1), records: Vec::new() },
             snapshots: Arc::new(SnapshotStore::new(Arc::new(SimDisk::new()))),
             snapshot_executor: SnapshotExecutor::Thread,
             // A core draws its disk id from the seed.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use protocol::Rng;
 
-use crate::disk::DiskUsage;
+use crate::disk::{DiskUsage, FileUsage};
 use crate::{Disk, DiskFile};
 
 /// A kind of disk operation that a fault can target.
@@ -366,8 +366,11 @@ impl Disk for SimDisk {
     fn usage(&self) -> Option<DiskUsage> {
         let Inner { state, quota, .. } = &*self.inner();
         let free_bytes = (*quota)?.saturating_sub(state.used_bytes());
-        let len = |inode| state.inodes[inode].cached.len() as u64;
-        let files = state.names.iter().map(|(name, inode)| (name.clone(), len(inode))).collect();
+        let mut files = Vec::new();
+        for (name, inode) in &state.names {
+            let len = state.inodes[inode].cached.len() as u64;
+            files.push(FileUsage { name: name.clone(), len });
+        }
         Some(DiskUsage { free_bytes, files })
     }
 }

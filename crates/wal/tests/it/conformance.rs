@@ -8,7 +8,8 @@ use std::thread::{self, JoinHandle};
 use protocol::{Log, Lsn, record};
 use wal::conformance::{Directory, check_disk, check_log, check_log_on, check_volatile_log};
 use wal::directory::{read_file, write_atomically};
-use wal::{Config, Disk, DiskFile, MemoryLog, NodeStorage, RealDisk, SimDisk, storage::OpenedLog};
+use wal::storage::OpenedLog;
+use wal::{Config, Disk, DiskFile, MemoryLog, NodeStorage, RealDisk, Recovered, SimDisk};
 
 use super::{DISK, NODE, tiny_config};
 
@@ -27,7 +28,7 @@ fn open_file_log(disk: Arc<dyn Disk>, config: Config) -> io::Result<OpenedLog<im
         wal::init(&*disk, DISK, NODE, &config).map_err(io::Error::other)?;
     }
     let storage = NodeStorage::open_on(disk, NODE, config).map_err(io::Error::other)?;
-    let (first_lsn, records) = storage.recovered;
+    let Recovered { first_lsn, records } = storage.recovered;
     Ok(OpenedLog { log: storage.log, first_lsn, records })
 }
 
@@ -171,7 +172,8 @@ impl DiskFile for BuggyFile {
         match self.bug {
             DiskBug::HandleFollowsName => self.disk.open(&self.name)?.write_at(offset, data),
             DiskBug::SyncsBeforeNextWrite => {
-                self.file.sync().and_then(|()| self.file.write_at(offset, data))
+                self.file.sync()?;
+                self.file.write_at(offset, data)
             }
             _ => self.file.write_at(offset, data),
         }
@@ -272,12 +274,20 @@ impl BuggyLog {
         }
 
         let submitted = first + records.len() as u64 - 1;
-        let progress = Arc::default();
         let mut kept = records.clone();
         if bug == LogBug::OverwritesRecoveredRecords {
             kept.fill(Vec::new());
         }
-        let log = Self { disk, name, first, records: kept, submitted, progress, thread: None, bug };
+        let log = Self {
+            disk,
+            name,
+            first,
+            records: kept,
+            submitted,
+            progress: Arc::default(),
+            thread: None,
+            bug,
+        };
         Ok(OpenedLog { log, first_lsn: Lsn(first), records })
     }
 
@@ -288,8 +298,11 @@ impl BuggyLog {
         let bug = self.bug;
         let mut bytes = vec![];
         record::encode(&(self.first, &self.records), &mut bytes);
+
         move || {
-            if let (LogBug::FallsBackToOlderFile, Ok(old)) = (bug, read_file(&*disk, &name)) {
+            if bug == LogBug::FallsBackToOlderFile
+                && let Ok(old) = read_file(&*disk, &name)
+            {
                 write_atomically(&*disk, &format!("{name}.old"), &old)?;
             }
             if bug == LogBug::NeverSyncs {
@@ -311,7 +324,8 @@ impl Log for BuggyLog {
 
     fn submit(&mut self) {
         let last = self.first + self.records.len() as u64 - 1;
-        let is_new = std::mem::replace(&mut self.submitted, last) < last;
+        let is_new = self.submitted < last;
+        self.submitted = last;
         let lsn = match self.bug {
             LogBug::CountsBytes => last + self.records.concat().len() as u64,
             LogBug::CountsTruncatedRecordsTwice => last + self.first - 1,
@@ -351,13 +365,22 @@ impl Log for BuggyLog {
             progress.has_failed = self.bug != LogBug::ForgetsError;
             return Poll::Ready(Err(ErrorKind::Other.into()));
         }
+
         let report = progress.unreported;
-        progress.unreported.take_if(|_| self.bug != LogBug::ReportsTwice);
-        report.map_or(Poll::Pending, |lsn| Poll::Ready(Ok(Lsn(lsn))))
+        if self.bug != LogBug::ReportsTwice {
+            progress.unreported = None;
+        }
+        match report {
+            Some(lsn) => Poll::Ready(Ok(Lsn(lsn))),
+            None => Poll::Pending,
+        }
     }
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
-        let first = first_needed.0 + u64::from(self.bug == LogBug::TruncatesTooMuch);
+        let mut first = first_needed.0;
+        if self.bug == LogBug::TruncatesTooMuch {
+            first += 1;
+        }
         let count = first.saturating_sub(self.first).min(self.records.len() as u64);
         self.records.drain(..count as usize);
         self.first += count;
@@ -375,6 +398,7 @@ impl Drop for BuggyLog {
 #[test]
 fn suite_detects_every_log_bug() {
     check_log(|disk| BuggyLog::open(disk, LogBug::None));
+
     let bugs = [
         (LogBug::NeverSyncs, "Durable"),
         (LogBug::SyncsOnlyWhenDropped, "Durable"),

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use protocol::ClusterId;
 use protocol::{Gid, Log, Lsn, NodeId};
-use wal::{Disk, NodeStorage, OpenError, SimDisk, await_durable, directory::CLUSTER_FILE};
+use wal::directory::CLUSTER_FILE;
+use wal::{Disk, NodeStorage, OpenError, Recovered, SimDisk, await_durable};
 
 use super::NODE;
 use super::conformance::{BuggyLog, LogBug};
@@ -35,6 +36,7 @@ fn first_cluster_id_survives_a_restart_and_seeds_differ() {
     for id in [7, 8] {
         first.cluster.save_id(ClusterId(id)).unwrap();
     }
+
     let second = start(&disk, NODE, GROUP).unwrap();
     assert_eq!(second.cluster.id(), Some(ClusterId(7)));
     assert_ne!(first.seed, second.seed);
@@ -44,7 +46,7 @@ fn first_cluster_id_survives_a_restart_and_seeds_differ() {
 fn storage_has_its_group_and_the_recovered_records() {
     let storage = start(&used_disk(), NODE, GROUP).unwrap();
     assert_eq!(storage.group, GROUP);
-    assert_eq!(storage.recovered, (Lsn(1), vec![b"vote".to_vec()]));
+    assert_eq!(storage.recovered, Recovered { first_lsn: Lsn(1), records: vec![b"vote".to_vec()] });
 }
 
 #[test]
@@ -58,7 +60,9 @@ fn disk_of_another_node_or_group_is_refused() {
 fn node_that_lost_its_log_or_its_cluster_file_never_starts() {
     for (file, expected) in [("log", "must not vote"), (CLUSTER_FILE, "but no file cluster")] {
         let disk = used_disk();
-        disk.remove(file).and_then(|()| disk.sync_dir()).unwrap();
+        disk.remove(file).unwrap();
+        disk.sync_dir().unwrap();
+
         for _ in 0..2 {
             let error = start(&disk, NODE, GROUP).err().expect(file);
             assert!(error.to_string().contains(expected), "{error}");

@@ -6,11 +6,12 @@ use protocol::{Log, Lsn};
 use simulator::event;
 use wal::await_durable;
 use wal::internals::{DiskFault, DiskOp, FaultKind};
-use wal::{FileLog, Integrity, SimDisk, internals::verify, snapshots::SnapshotStore};
+use wal::snapshots::{IntactSnapshot, SnapshotStore};
+use wal::{FileLog, Integrity, SimDisk, internals::verify};
 
 use super::crashes::{Model, assert_matches_model, opened};
 use super::snapshots::{read_payload, sample_payload, save};
-use super::{inline_config, open_sim, try_open_sim};
+use super::{init_sim, inline_config, try_open_sim};
 
 /// Number of records per incarnation.
 const RECORDS: u64 = 28;
@@ -56,6 +57,7 @@ fn run_workload(disk: &SimDisk) -> Observed {
             observed.has_failed = true;
             continue;
         };
+
         for number in 1..=RECORDS {
             observed.submitted += 1;
             log.append(&record_for(observed.submitted));
@@ -81,9 +83,11 @@ fn run_workload(disk: &SimDisk) -> Observed {
                 } else {
                     observed.has_failed = true;
                 }
+
                 // A failed removal is harmless, so the workload continues.
-                observed.has_failed |=
-                    snapshots.retain(&|index| index >= observed.snapshot).is_err();
+                if snapshots.retain(&|index| index >= observed.snapshot).is_err() {
+                    observed.has_failed = true;
+                }
             }
         }
     }
@@ -110,13 +114,48 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed) {
     assert_matches_model(&recovered, &model);
 
     let newest = SnapshotStore::new(Arc::new(disk.clone())).newest(read_payload).unwrap();
-    let recovered_index = newest.snapshot.map_or(0, |(index, payload)| {
-        assert_eq!(payload, sample_payload(index));
-        index
-    });
+    let mut recovered_index = 0;
+    if let Some(IntactSnapshot { index, contents }) = newest.snapshot {
+        assert_eq!(contents, sample_payload(index));
+        recovered_index = index;
+    }
     assert!(recovered_index >= observed.snapshot, "snapshot {} was saved", observed.snapshot);
+
     drop(log);
     assert_eq!(verify(disk).unwrap().verdict, Integrity::Clean);
+}
+
+/// The result of [`run_with_fault`].
+struct Case {
+    observed: Observed,
+    has_fault_fired: bool,
+}
+
+/// Runs the workload on a disk with `fault`, cuts the power, and checks the recovery.
+fn run_with_fault(fault: DiskFault) -> Case {
+    let disk = SimDisk::new();
+    init_sim(&disk, inline_config());
+
+    simulator::begin_run();
+    event!("the disk will fail: {fault:?}");
+    disk.inject_fault(fault);
+    let observed = run_workload(&disk);
+    let has_fault_fired = disk.has_fault_fired();
+    disk.clear_faults();
+
+    // In half of the cases, restart once before the power loss.
+    if fault.after % 2 == 1 {
+        assert_recovers(&disk, &observed);
+    }
+
+    event!("the power fails");
+    if fault.kind == FaultKind::ScatteredWrite {
+        disk.garble_unsynced(fault.after);
+    }
+    disk.crash(fault.after);
+    assert_recovers(&disk, &observed);
+
+    Case { observed, has_fault_fired }
 }
 
 /// Fails the n-th operation with each kind of fault, increasing n until the workload ends before
@@ -125,6 +164,7 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed) {
 fn no_disk_error_loses_durable_data() {
     let mut cases = 0u64;
     let mut failed = 0u64;
+
     // The target `None` matches every operation. Soak runs also target each kind separately, which
     // adds cases where only that kind fails permanently.
     for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || simulator::is_soak()) {
@@ -133,31 +173,13 @@ fn no_disk_error_loses_durable_data() {
         {
             for is_permanent in [false, true] {
                 for after in 0.. {
-                    let disk = SimDisk::new();
-                    drop(open_sim(&disk, inline_config()));
-                    let fault = DiskFault { op, after, kind, is_permanent };
-                    simulator::begin_run();
-                    event!("the disk will fail: {fault:?}");
-                    disk.inject_fault(fault);
-                    let observed = run_workload(&disk);
-                    let has_fault_fired = disk.has_fault_fired();
-                    disk.clear_faults();
-                    // In half of the cases, restart once before the power loss.
-                    if after % 2 == 1 {
-                        assert_recovers(&disk, &observed);
-                    }
-                    event!("the power fails");
-                    if kind == FaultKind::ScatteredWrite {
-                        disk.garble_unsynced(after);
-                    }
-                    disk.crash(after);
-                    assert_recovers(&disk, &observed);
+                    let Case { observed, has_fault_fired } =
+                        run_with_fault(DiskFault { op, after, kind, is_permanent });
                     cases += 1;
-                    failed += u64::from(observed.has_failed);
-                    assert!(
-                        has_fault_fired || !observed.has_failed,
-                        "error without an injected fault"
-                    );
+                    if observed.has_failed {
+                        failed += 1;
+                        assert!(has_fault_fired, "error without an injected fault");
+                    }
                     if !has_fault_fired {
                         assert_eq!(observed.durable, 2 * RECORDS);
                         break;
@@ -166,6 +188,7 @@ fn no_disk_error_loses_durable_data() {
             }
         }
     }
+
     simulator::assert_choice(
         failed > 500 && cases > 1000,
         "the workload can fail in over 500 ways",

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use protocol::Gid;
 use wal::directory::read_file;
 use wal::internals::{DiskFault, FaultKind};
-use wal::snapshots::{SnapshotHeader, SnapshotReader};
-use wal::snapshots::{SnapshotStore, file_name};
+use wal::snapshots::{IntactSnapshot, SnapshotHeader, SnapshotReader, SnapshotStore, file_name};
 use wal::{Disk, NodeStorage, SimDisk};
 
 use super::{NODE, inline_config};
@@ -37,16 +36,21 @@ fn newest_snapshot_is_readable_whole_and_in_chunks() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
     assert!(snapshots.newest(read_payload).unwrap().snapshot.is_none());
-    let payload = sample_payload(10);
+
     save(&snapshots, 9).unwrap();
     let saved = save(&snapshots, 10).unwrap();
     let newest = snapshots.newest(read_payload).unwrap();
-    assert_eq!(newest.snapshot, Some((saved, payload.clone())));
+    assert_eq!(
+        newest.snapshot,
+        Some(IntactSnapshot { index: saved, contents: sample_payload(10) })
+    );
+
     let file = read_file(&disk, &file_name(saved)).unwrap();
     for (offset, chunk) in [(0, &file[..900]), (900, &file[900..]), (u64::MAX, &[])] {
         let read = snapshots.read_chunk(saved, offset, 900).unwrap();
         assert_eq!(read, (file.len() as u64, chunk.to_vec()));
     }
+
     snapshots.retain(&|index| index == 10).unwrap();
     assert_eq!(snapshots.list().unwrap(), [saved]);
 }
@@ -57,11 +61,13 @@ fn corrupt_snapshot_is_skipped_and_reported() {
     let snapshots = store(&disk);
     let older = save(&snapshots, 1).unwrap();
     let newer = save(&snapshots, 2).unwrap();
+
     for byte in 0..read_file(&disk, &file_name(newer)).unwrap().len() as u64 {
         let corrupted = disk.synced_copy();
         corrupted.flip_bits(&file_name(newer), byte, 2);
         let newest = store(&corrupted).newest(read_payload).unwrap();
-        assert_eq!(newest.snapshot, Some((older, sample_payload(1))), "byte {byte}");
+        let expected = IntactSnapshot { index: older, contents: sample_payload(1) };
+        assert_eq!(newest.snapshot, Some(expected), "byte {byte}");
         assert_eq!(newest.skipped.len(), 1, "byte {byte}");
     }
 }
@@ -71,15 +77,18 @@ fn crash_during_save_leaves_old_or_new_snapshot() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
     save(&snapshots, 1).unwrap();
+
     disk.start_trace();
     save(&snapshots, 2).unwrap();
     let save_end = disk.trace_len();
     snapshots.retain(&|index| index == 2).unwrap();
+
     let trace = disk.take_trace().unwrap();
     trace.for_each_crash_image(0, 200, &mut protocol::Rng::new(2), |point, image| {
         let newest = store(image).newest(read_payload).unwrap();
-        let (index, payload) = newest.snapshot.expect("the old or the new snapshot is intact");
-        assert_eq!(payload, sample_payload(index));
+        let IntactSnapshot { index, contents } =
+            newest.snapshot.expect("the old or the new snapshot is intact");
+        assert_eq!(contents, sample_payload(index));
         for listed in store(image).list().unwrap() {
             let is_intact = store(image).read(listed, read_payload).is_ok();
             assert!(is_intact, "a partial file has a snapshot's name");
@@ -94,6 +103,7 @@ fn failed_save_preserves_old_snapshot() {
         let disk = SimDisk::new();
         let snapshots = store(&disk);
         save(&snapshots, 1).unwrap();
+
         disk.inject_fault(DiskFault {
             op: None,
             after,
@@ -103,7 +113,8 @@ fn failed_save_preserves_old_snapshot() {
         let saved = save(&snapshots, 2);
         disk.clear_faults();
         disk.crash(after);
-        let (index, _) =
+
+        let IntactSnapshot { index, .. } =
             store(&disk).newest(read_payload).unwrap().snapshot.expect("a snapshot exists");
         assert!(index == 2 || saved.is_err(), "fault after {after} operations");
         save(&store(&disk), 2).expect("retry despite leftover files");
@@ -166,11 +177,13 @@ fn incomplete_download_is_rejected() {
     let target = SimDisk::new();
     let index = save(&store(&source), 1).unwrap();
     let file = read_file(&source, &file_name(index)).unwrap();
+
     for cut in 0..file.len() {
         store(&target).write_chunk(index, 0, &file[..cut]).unwrap();
         assert!(store(&target).finish(index).is_err(), "cut at {cut}");
         assert!(target.list().unwrap().is_empty());
     }
+
     store(&target).write_chunk(index, 700, &file[700..]).unwrap();
     store(&target).write_chunk(index, 0, &file[..700]).unwrap();
     assert_eq!(store(&target).finish(index).unwrap(), file.len() as u64);
@@ -185,6 +198,7 @@ fn snapshot_of_any_size_passes_through_a_pipe() {
         let mut payload = io::repeat(7).take(len);
         header.write(&mut output, Box::new(|output| io::copy(&mut payload, output).map(drop)))
     });
+
     let header_and_trailer = 44;
     let read =
         SnapshotHeader::read(&mut input, len + header_and_trailer, |_, payload| payload.limit());
@@ -216,6 +230,7 @@ fn old_snapshot_is_freed_in_steps_unless_it_has_another_link() {
         file.set_len(20 << 20).unwrap();
     }
     std::fs::hard_link(path(2), dir.path().join("backup")).unwrap();
+
     SnapshotStore::new(disk.clone()).retain(&|_| false).unwrap();
     assert_eq!(disk.list().unwrap(), ["backup"]);
     assert_eq!(files.map(|file| file.metadata().unwrap().len() >> 20), [8, 20]);
@@ -230,6 +245,7 @@ fn snapshot_that_is_removed_during_a_read_is_missing_not_corrupt() {
     let store = STORE.get_or_init(|| SnapshotStore::new(disk));
     let index = 1;
     store.save(index, Box::new(|output| output.write_all(&vec![0; 9 << 20]))).unwrap();
+
     let result = store.read(index, |_, _| STORE.wait().retain(&|_| false).unwrap());
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::NotFound);
 }

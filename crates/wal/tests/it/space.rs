@@ -2,10 +2,10 @@
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::internals::{DiskFault, DiskOp, FaultKind};
+use wal::internals::{DiskOp, FaultKind};
 use wal::{Config, Disk, FileLog, SimDisk, space::Space};
 
-use super::{inline_config, open_sim};
+use super::{init_sim, inline_config, open_sim, transient_fault};
 
 fn write(log: &mut FileLog, lsn: u64) {
     log.append(&[7; 900]);
@@ -18,9 +18,7 @@ fn briefly_full_disk_does_not_fail_log_later() {
     for inline in [true, false] {
         let disk = SimDisk::new();
         let (mut log, _) = open_sim(&disk, Config { inline, ..inline_config() });
-        let op = Some(DiskOp::Create);
-        let kind = FaultKind::Enospc;
-        disk.inject_fault(DiskFault { op, after: 0, kind, is_permanent: false });
+        disk.inject_fault(transient_fault(DiskOp::Create, 0, FaultKind::Enospc));
         for lsn in 1..=40 {
             write(&mut log, lsn);
         }
@@ -40,14 +38,17 @@ fn segments_double_up_to_their_full_size_but_not_by_restarts() {
     };
     let sizes_kib = || {
         let mut files = disk.usage().unwrap().files;
-        files.retain(|(name, _)| name.starts_with("wal-"));
-        files.sort();
-        files.iter().map(|(_, len)| len >> 10).collect::<Vec<_>>()
+        files.retain(|file| file.name.starts_with("wal-"));
+        files.sort_by(|a, b| a.name.cmp(&b.name));
+        files.iter().map(|file| file.len >> 10).collect::<Vec<_>>()
     };
+
     for _ in 0..3 {
-        drop(open_sim(&disk, config));
+        let (log, _) = open_sim(&disk, config);
+        drop(log);
         assert_eq!(sizes_kib(), [256, 256]);
     }
+
     let (mut log, _) = open_sim(&disk, config);
     for _ in 0..150 {
         log.append(&[7; 10_000]);
@@ -74,10 +75,12 @@ fn restart_needs_no_free_space() {
     // With the default options, the segments have not reached their full size.
     for config in [Config::small(), Config { inline: true, ..Config::default() }] {
         let disk = SimDisk::new();
-        drop(open_sim(&disk, config));
+        init_sim(&disk, config);
+
         // Shrink the disk to the size of its files. `usage` works only once a quota is set.
         disk.set_quota(Some(0));
-        disk.set_quota(Some(disk.usage().unwrap().files.iter().map(|(_, len)| len).sum()));
+        disk.set_quota(Some(disk.usage().unwrap().files.iter().map(|file| file.len).sum()));
+
         for lsn in 1..=20 {
             let (mut log, recovered) = open_sim(&disk, config);
             assert_eq!(recovered.records.len() as u64, lsn - 1);
@@ -124,6 +127,8 @@ fn reserve_suffices_to_restart_write_and_reclaim() {
         let disk = SimDisk::new();
         disk.set_quota(Some(quota_kib << 10));
         let (mut log, _) = open_sim(&disk, config);
+
+        // Fill the disk up to its reserve.
         let mut lsn = 0;
         while log.wal().space().available_bytes > 0 {
             lsn += 1;
@@ -131,11 +136,13 @@ fn reserve_suffices_to_restart_write_and_reclaim() {
             write(&mut log, lsn);
         }
         assert!(lsn > 130, "only {lsn} records fit");
+
         drop(log);
         let (mut log, _) = open_sim(&disk, config);
         for lsn in lsn + 1..lsn + 10 {
             write(&mut log, lsn);
         }
+
         log.truncate_prefix(Lsn(lsn));
         log.wal().flush_mark();
         assert!(

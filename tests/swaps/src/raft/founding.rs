@@ -48,7 +48,7 @@ impl RaftCore {
                     Some(Outcome::Refused(refusal)) => {
                         fx.output_immediately(Output::Stopped(Stop::Refused(refusal)));
                     }
-                    Some(Outcome::Differs(peer, reason)) => {
+                    Some(Outcome::Differs { peer, reason }) => {
                         let text = format!("cannot found the group with {peer}: {reason}");
                         fx.output_immediately(Output::Notice(Level::WARN, text));
                     }

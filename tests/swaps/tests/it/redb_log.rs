@@ -7,7 +7,7 @@ use protocol::{Gid, Log, Lsn, NodeId, Rng};
 use swaps::redb_log::RedbLog;
 use wal::conformance::{Directory, check_log, check_log_on};
 use wal::storage::OpenedLog;
-use wal::{Disk, NodeStorage, OpenError, RealDisk, SimDisk, await_durable};
+use wal::{Disk, NodeStorage, OpenError, RealDisk, Recovered, SimDisk, await_durable};
 
 #[test]
 fn conforms() {
@@ -39,7 +39,7 @@ fn node_starts_after_a_power_cut_at_any_point_of_its_first_start() {
     let _storage = open(&disk).unwrap();
     disk.take_trace().unwrap().for_each_crash_image(0, 4, &mut Rng::new(0), |point, image| {
         let storage = open(image).unwrap_or_else(|error| panic!("at change {point}: {error}"));
-        assert_eq!(storage.recovered, (Lsn(1), Vec::new()));
+        assert_eq!(storage.recovered, Recovered { first_lsn: Lsn(1), records: Vec::new() });
     });
 }
 

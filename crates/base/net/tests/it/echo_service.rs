@@ -72,14 +72,22 @@ pub async fn serve(network: &dyn Network) -> RunningNode {
     serve_at(network, &Addr::any()).await
 }
 
+/// The result of [`connected`].
+pub struct Connected {
+    pub faults: FaultInjector,
+    /// The server stops when this is dropped.
+    pub server: RunningNode,
+    pub peers: EchoClient,
+}
+
 /// Starts server `n1` and a connected client `n2`, with fault injection between them.
-pub async fn connected(network: impl Network) -> (FaultInjector, RunningNode, EchoClient) {
+pub async fn connected(network: impl Network) -> Connected {
     let faults = FaultInjector::new();
     let network = Arc::new(network);
     let server = serve(&faults.wrap(network.clone(), "n1")).await;
     let peers = peers(Arc::new(faults.wrap(network, "n2")), &server.addr);
     echo(&peers, "before").await;
-    (faults, server, peers)
+    Connected { faults, server, peers }
 }
 
 pub fn hello() -> Hello {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use net::{CallError, MemoryNetwork, Retries, limits::MAX_ATTEMPT_TIMEOUT};
 use tokio::time::{Instant, sleep};
 
-use crate::echo_service::{EchoClient, Request, SERVER, connected};
+use crate::echo_service::{Connected, EchoClient, Request, SERVER, connected};
 
 async fn time_to_give_up(peers: &EchoClient, limit: Duration) -> Duration {
     let start = Instant::now();
@@ -16,7 +16,8 @@ async fn time_to_give_up(peers: &EchoClient, limit: Duration) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn attempt_waits_up_to_its_limits_while_the_server_is_healthy() {
-    let (_faults, _server, peers) = connected(MemoryNetwork::new()).await;
+    let Connected { faults: _faults, server: _server, peers } =
+        connected(MemoryNetwork::new()).await;
     let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);
     assert_eq!(time_to_give_up(&peers, Duration::from_secs(5)).await.as_secs(), 5);
     let longest = time_to_give_up(&peers, Duration::MAX).await;
@@ -25,7 +26,7 @@ async fn attempt_waits_up_to_its_limits_while_the_server_is_healthy() {
 
 #[tokio::test(start_paused = true)]
 async fn attempt_gives_up_on_an_unhealthy_or_silent_server_within_its_timeout() {
-    let (faults, _server, peers) = connected(MemoryNetwork::new()).await;
+    let Connected { faults, server: _server, peers } = connected(MemoryNetwork::new()).await;
     let peers = peers.with_keepalive(|| Request::WhoAmI, |_| false);
     assert_eq!(time_to_give_up(&peers, Duration::MAX).await.as_millis(), 200);
     let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use net::{FaultInjector, MemoryNetwork, Network, TcpNetwork, conformance};
 use tokio::time::Instant;
 
-use crate::echo_service::{self, Reply, Request};
+use crate::echo_service::{self, Connected, Reply, Request};
 
 fn all_networks() -> [Arc<dyn Network>; 3] {
     let faulty = FaultInjector::new().wrap(Arc::new(MemoryNetwork::new()), "n1");
@@ -56,7 +56,8 @@ async fn service_replies_over_every_network() {
 
 #[tokio::test(start_paused = true)]
 async fn delay_applies_in_both_directions() {
-    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server: _server, peers } =
+        echo_service::connected(MemoryNetwork::new()).await;
 
     faults.delay("n2", "n1", Duration::from_millis(30));
     faults.delay("n1", "n2", Duration::from_millis(70));

@@ -9,7 +9,7 @@ use net::{
 };
 use tokio::time::Instant;
 
-use crate::echo_service::{self, CLIENT, CLUSTER, CountersExt, Reply, Request, SERVER};
+use crate::echo_service::{self, CLIENT, CLUSTER, Connected, CountersExt, Reply, Request, SERVER};
 
 #[tokio::test]
 async fn client_reconnects_to_restarted_server() {
@@ -91,7 +91,7 @@ async fn short_lived_connections_cause_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn partition_causes_timeouts_then_fast_failures_until_healed() {
-    let (faults, server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server, peers } = echo_service::connected(MemoryNetwork::new()).await;
 
     faults.isolate("n1");
     // The connection is closed only after three consecutive timeouts.
@@ -124,7 +124,8 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
 #[tokio::test(start_paused = true)]
 async fn brief_one_way_partition_loses_nothing() {
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
-        let (faults, server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+        let Connected { faults, server, peers } =
+            echo_service::connected(MemoryNetwork::new()).await;
         faults.cut(from, to);
         let heal = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -139,7 +140,7 @@ async fn brief_one_way_partition_loses_nothing() {
 
 #[tokio::test]
 async fn connection_reset_fails_call_immediately() {
-    let (faults, _server, peers) = echo_service::connected(TcpNetwork).await;
+    let Connected { faults, server: _server, peers } = echo_service::connected(TcpNetwork).await;
     let hanging = echo_service::call(&peers, Request::Hang);
     let reset = async {
         tokio::task::yield_now().await;
@@ -154,7 +155,7 @@ async fn connection_reset_fails_call_immediately() {
 /// connection must be replaced.
 #[tokio::test(start_paused = true)]
 async fn unsent_request_still_times_out() {
-    let (faults, server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server, peers } = echo_service::connected(MemoryNetwork::new()).await;
     faults.cut("n2", "n1");
     let start = Instant::now();
     for _ in 0..3 {
@@ -188,7 +189,8 @@ async fn calls_follow_address_change() {
 /// A follower forwards a large command over a slow link, then small ones with short timeouts.
 #[tokio::test(start_paused = true)]
 async fn calls_that_time_out_behind_a_long_call_do_not_end_it() {
-    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server: _server, peers } =
+        echo_service::connected(MemoryNetwork::new()).await;
     faults.throttle("n2", "n1", 100_000);
     let long = echo_service::call(&peers, Request::Echo(vec![0; 300_000].into()));
     let short = join_all([(); 3].map(|()| echo_service::call(&peers, Request::Hang)));
@@ -199,7 +201,8 @@ async fn calls_that_time_out_behind_a_long_call_do_not_end_it() {
 
 #[tokio::test(start_paused = true)]
 async fn only_earlier_unfinished_long_calls_keep_a_silent_connection_open() {
-    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server: _server, peers } =
+        echo_service::connected(MemoryNetwork::new()).await;
     let mut retries = Retries::new(Duration::from_secs(60));
     // The declared size gives this call a long timeout, but it finishes at once.
     peers.attempt(SERVER, Request::WhoAmI, 1 << 20, &mut retries).await.unwrap();
@@ -215,7 +218,8 @@ async fn only_earlier_unfinished_long_calls_keep_a_silent_connection_open() {
 /// Each operation ends after one second, while one attempt may take five.
 #[tokio::test(start_paused = true)]
 async fn client_with_short_timeout_closes_a_connection_that_stays_silent() {
-    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server: _server, peers } =
+        echo_service::connected(MemoryNetwork::new()).await;
     let fail_operations = async |count| {
         faults.isolate("n1");
         for _ in 0..count {
@@ -237,7 +241,7 @@ async fn client_with_short_timeout_closes_a_connection_that_stays_silent() {
 /// Connecting takes two round trips of 1.6 s each.
 #[tokio::test(start_paused = true)]
 async fn client_reconnects_although_every_attempt_is_overdue() {
-    let (faults, server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server, peers } = echo_service::connected(MemoryNetwork::new()).await;
     faults.delay("n1", "n2", Duration::from_millis(800));
     faults.delay("n2", "n1", Duration::from_millis(800));
     faults.reset("n1", "n2");
@@ -248,7 +252,8 @@ async fn client_reconnects_although_every_attempt_is_overdue() {
 
 #[tokio::test(start_paused = true)]
 async fn overdue_attempt_does_not_delay_the_next_one() {
-    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults, server: _server, peers } =
+        echo_service::connected(MemoryNetwork::new()).await;
     // Attempts that start during this delay still hang after it is cleared.
     faults.delay("n2", "n1", Duration::from_secs(600));
     faults.reset("n1", "n2");
@@ -318,7 +323,8 @@ async fn call_from_a_restarted_node_ends_the_backoff_to_it() {
 /// On a busy machine, a paused clock falls behind the system's.
 #[tokio::test(start_paused = true)]
 async fn call_does_not_time_out_at_once_on_a_clock_that_lags() {
-    let (_faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let Connected { faults: _faults, server: _server, peers } =
+        echo_service::connected(MemoryNetwork::new()).await;
     let sent_at = Instant::now();
     let timeout = Duration::from_millis(200);
     std::thread::sleep((sent_at + timeout).into_std().duration_since(std::time::Instant::now()));

@@ -228,7 +228,7 @@ fn forking_undrained_node_panics() {
 #[test]
 fn replay_assigns_lsns_and_rejects_undecodable_records() {
     let replay = |records| {
-        protocol::record::replay::<u8, Vec<_>>((Lsn(5), records), |decoded| decoded.collect())
+        protocol::record::replay::<u8, Vec<_>>(Lsn(5), records, |decoded| decoded.collect())
     };
     assert_eq!(replay(vec![]).unwrap(), (vec![], Lsn(4)));
     assert_eq!(replay(vec![vec![5, 7]]).unwrap(), (vec![(Lsn(5), 7)], Lsn(5)));

@@ -11,9 +11,14 @@ use crate::{Event, RequestError, config::MAX_COMMAND_BYTES, core::LocalRequest};
 pub(super) struct Requests<C> {
     /// The requests by id, which is also the order of their deadlines.
     pending: BTreeMap<u64, Pending<C>>,
-    /// The requests that the core has not seen, oldest first, with their ids.
-    queue: VecDeque<(u64, LocalRequest)>,
+    /// The requests that the core has not seen, oldest first.
+    queue: VecDeque<Queued>,
     queue_bytes: usize,
+}
+
+struct Queued {
+    id: u64,
+    request: LocalRequest,
 }
 
 struct Pending<C> {
@@ -45,7 +50,7 @@ impl<C> Requests<C> {
         }
 
         let (id, Pending { client, is_read, .. }) = self.pending.pop_first()?;
-        let is_queued = self.queue.front().is_some_and(|(first, _)| *first == id);
+        let is_queued = self.queue.front().is_some_and(|first| first.id == id);
         if is_queued {
             self.dequeue();
         }
@@ -59,10 +64,10 @@ impl<C> Requests<C> {
         Some(Event::Failed { client, error })
     }
 
-    fn dequeue(&mut self) -> Option<(u64, LocalRequest)> {
-        let (id, request) = self.queue.pop_front()?;
-        self.queue_bytes -= size(&request);
-        Some((id, request))
+    fn dequeue(&mut self) -> Option<Queued> {
+        let queued = self.queue.pop_front()?;
+        self.queue_bytes -= size(&queued.request);
+        Some(queued)
     }
 }
 
@@ -89,7 +94,7 @@ impl<C> RawNode<C> {
         let id = self.next_id().seq;
         let is_read = matches!(request, LocalRequest::ReadIndex(_));
         self.requests.pending.insert(id, Pending { client, is_read, deadline: None });
-        self.requests.queue.push_back((id, request));
+        self.requests.queue.push_back(Queued { id, request });
         self.requests.queue_bytes += bytes;
     }
 
@@ -106,7 +111,7 @@ impl<C> RawNode<C> {
     /// them and names that leader.
     pub(super) fn submit_requests(&mut self, now: Time) {
         while self.leader().is_some()
-            && let Some((id, request)) = self.requests.dequeue()
+            && let Some(Queued { id, request }) = self.requests.dequeue()
         {
             self.paxos.on_request(now, id, None, request.into());
         }

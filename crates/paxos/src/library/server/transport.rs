@@ -86,7 +86,7 @@ pub(super) async fn start(
     let listener = network
         .listen(listen)
         .await
-        .map_err(|error| StartError::Listen(listen.to_string(), error))?;
+        .map_err(|error| StartError::Listen { address: listen.to_string(), error })?;
     let identity = Identity::fixed(CLUSTER, me);
     let mut running = Server::new(identity.clone())
         .mount_per_class(SERVICE, message_service(Arc::clone(&deliver)))

@@ -4,15 +4,22 @@ use paxos::{Config, Error, Event, MemoryStorage, Node};
 
 use super::{Group, id};
 
-/// Returns a group whose members have all compacted their logs up to the returned index.
-fn compacted() -> (Group, [usize; 3], u64) {
+/// A group whose members have all compacted their logs up to `index`.
+struct Compacted {
+    group: Group,
+    /// The leader comes first.
+    members: [usize; 3],
+    index: u64,
+}
+
+fn compacted() -> Compacted {
     let (mut group, members) = Group::elect(|config| config.tuning.trailing_slots = 0);
     let index = group.commit(members[0], &["a", "b", "c"]);
     for member in 0..3 {
         group.node(member).compact(index);
     }
     group.run(10);
-    (group, members, index)
+    Compacted { group, members, index }
 }
 
 fn count(group: &Group, member: usize, is_wanted: fn(&Event<u32>) -> bool) -> usize {
@@ -21,7 +28,7 @@ fn count(group: &Group, member: usize, is_wanted: fn(&Event<u32>) -> bool) -> us
 
 #[test]
 fn node_without_state_votes_and_delivers_only_after_a_snapshot() {
-    let (mut group, [leader, other, damaged], index) = compacted();
+    let Compacted { mut group, members: [leader, other, damaged], index } = compacted();
     group.restart(damaged, 0);
     group.run(300);
     group.isolate(other);
@@ -39,7 +46,7 @@ fn node_without_state_votes_and_delivers_only_after_a_snapshot() {
 
 #[test]
 fn group_without_any_state_says_so_and_serves_nothing_until_one_is_restored() {
-    let (mut group, _, index) = compacted();
+    let Compacted { mut group, index, .. } = compacted();
     for member in 0..3 {
         group.restart(member, 0);
     }
@@ -73,7 +80,7 @@ fn state_that_is_rebuilt_from_a_peers_log_is_due_to_be_saved() {
 
 #[test]
 fn node_without_state_does_not_ask_its_program_for_a_snapshot() {
-    let (mut group, [leader, _, damaged], _) = compacted();
+    let Compacted { mut group, members: [leader, _, damaged], .. } = compacted();
     let is_request = |event: &Event<u32>| matches!(event, Event::SnapshotRequested { .. });
     group.restart(damaged, 0);
     group.delivered.clear();

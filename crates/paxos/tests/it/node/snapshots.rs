@@ -252,7 +252,8 @@ fn restarted_sender_does_not_continue_with_other_bytes() {
     t.group.isolate(t.other);
     t.group.restart(t.leader, t.index);
     t.group.run(10_000);
-    drop(t.send_first_part("NEWER"));
+    let rest = t.send_first_part("NEWER");
+    drop(rest); // The snapshot has no further part.
     t.group.run(1500);
     simulator::assert_same!(t.received(), Some(chunks_of("NEWER")));
 }

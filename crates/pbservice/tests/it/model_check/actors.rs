@@ -107,7 +107,10 @@ pub(crate) enum Payload {
     Request(Request),
     Reply(Reply),
     /// The result of the client's operation with this index.
-    ClientReply(usize, OpResult),
+    ClientReply {
+        op_index: usize,
+        result: OpResult,
+    },
 }
 
 /// A message in flight.

@@ -9,6 +9,15 @@ use super::{
     state::ModelState,
 };
 
+/// What identifies a message. Equivalent messages have equal keys.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct MessageKey {
+    from: Endpoint,
+    to: Endpoint,
+    call: CallKind,
+    digest: u64,
+}
+
 impl ModelState {
     /// Applies the reductions and recomputes the digest.
     ///
@@ -52,8 +61,7 @@ impl ModelState {
         self.digest = digest(&(keys, service, processes, clients));
     }
 
-    /// Returns a key that is equal for equivalent messages.
-    fn message_key(&self, message: &Message) -> (Endpoint, Endpoint, CallKind, u64) {
+    fn message_key(&self, message: &Message) -> MessageKey {
         let caller = match (message.from, message.to) {
             (_, Endpoint::Client(_)) => None,
             (Endpoint::Process(process), Endpoint::Service | Endpoint::Server(_)) => Some(process),
@@ -62,7 +70,7 @@ impl ModelState {
         };
         let call = caller
             .map_or(CallKind::Abandoned, |process| self.processes[process].call_kind(message.call));
-        (message.from, message.to, call, message.digest)
+        MessageKey { from: message.from, to: message.to, call, digest: message.digest }
     }
 
     /// Returns whether `message` is a ping, or a ping reply without new information.
@@ -94,7 +102,7 @@ impl ModelState {
             return false;
         }
         match (&*message.payload, message.from, message.to) {
-            (Payload::ClientReply(op_index, _), _, Endpoint::Client(client)) => {
+            (Payload::ClientReply { op_index, .. }, _, Endpoint::Client(client)) => {
                 self.clients[client].completed == *op_index
             }
             (

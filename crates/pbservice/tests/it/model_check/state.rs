@@ -287,7 +287,7 @@ impl ModelState {
                     durable_core.on_reply(now, node, call, reply.clone());
                 });
             }
-            (Payload::ClientReply(op_index, result), _, Endpoint::Client(client)) => {
+            (Payload::ClientReply { op_index, result }, _, Endpoint::Client(client)) => {
                 if self.clients[client].completed == *op_index {
                     self.history.on_return(client, result.clone());
                     let client = &mut self.clients[client];
@@ -372,7 +372,7 @@ impl ModelState {
                     // The client retries after any other error.
                     _ => return,
                 };
-                let payload = Payload::ClientReply(op_index, result);
+                let payload = Payload::ClientReply { op_index, result };
                 self.messages.push(Message::new(
                     from,
                     Endpoint::Client(client),

@@ -268,7 +268,10 @@ async fn full_leader_keeps_the_history_until_the_others_could_report_their_space
     client.submit_without_session(delete(2), TIMEOUT).await.expect("a leader is elected");
 
     let full = &servers[&leader(group).await];
-    full.handle.request(None, Request::Headroom(0, None)).await.expect("the leader is running");
+    full.handle
+        .request(None, Request::Headroom { disk: 0, memory: None })
+        .await
+        .expect("the leader is running");
     // A `Shrink` would be applied before this command.
     client.submit_without_session(delete(3), TIMEOUT).await.expect("delete");
     let after = vec![(ShardId(0), Version(0))];

@@ -199,7 +199,7 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     assert!(leader.outputs.iter().any(is_alarm), "no step at the deadline had the group's time");
 
     let memory = MemoryUse { limit_bytes: 1, data_limit_bytes: 1, ..MemoryUse::default() };
-    leader.call(None, Request::Headroom(0, Some(memory)));
+    leader.call(None, Request::Headroom { disk: 0, memory: Some(memory) });
     leader.call(None, Request::Status);
     leader.call(None, Request::SendHashes);
     assert_called(&["keeps_old_version", "shrink_command", "memory_bytes", "overhead", "checksum"]);

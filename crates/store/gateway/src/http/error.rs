@@ -93,7 +93,7 @@ impl From<txn2pc::Error> for Error {
             Aborted, Contended, Forgotten, OutcomeUnknown, StatusUnavailable, Store, TooLarge,
         };
         match error {
-            OutcomeUnknown(handle) | StatusUnavailable(handle, _) => Self::unknown(&handle),
+            OutcomeUnknown(handle) | StatusUnavailable { handle, .. } => Self::unknown(&handle),
             Forgotten(_) => Self::new(StatusCode::GATEWAY_TIMEOUT, error),
             Aborted(reason) => Self::aborted(StatusCode::CONFLICT, reason),
             Contended => Self::unavailable(error),

@@ -169,9 +169,9 @@ fn is_paxos(dir: &Path) -> bool {
 /// Rebuilds a primary/backup server from its records. Returns `None` if they are not such records.
 fn replay_pb_server(recovered: Recovered) -> Option<pbservice::Replica> {
     let config = pbservice::Config::new(protocol::NodeId(1), "").durable();
-    let records = (recovered.first_lsn, recovered.records);
+    let Recovered { first_lsn, records } = recovered;
     let (server, _) =
-        replay(records, |records| pbservice::Replica::recover(config, records)).ok()?;
+        replay(first_lsn, records, |records| pbservice::Replica::recover(config, records)).ok()?;
     Some(server)
 }
 

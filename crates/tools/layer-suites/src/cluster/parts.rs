@@ -152,7 +152,7 @@ impl Parts {
         self.storage(move |disk, node, group| {
             Ok(NodeStorage {
                 log: Box::new(MemoryLog::default()),
-                recovered: (Lsn(1), Vec::new()),
+                recovered: wal::Recovered { first_lsn: Lsn(1), records: Vec::new() },
                 ..open(disk, node, group)?
             })
         })

@@ -131,8 +131,9 @@ impl<M: GroupMachine> Harness<M> {
     #[track_caller]
     pub(super) fn assert_exact_transfer(&self, to: Gid, incoming: &IncomingShard) {
         let mut former = self.groups[&incoming.from].group().former();
-        let (.., frozen) = former
-            .find(|(shard, config, _)| *shard == incoming.shard && *config == incoming.config)
+        let frozen = former
+            .find(|former| former.shard == incoming.shard && former.config == incoming.config)
+            .map(|former| former.copy)
             .expect("exact transfer: the old owner must have a frozen copy when the copy ends");
         let mut owned = self.groups[&to].group().owned();
         let (_, installed) =

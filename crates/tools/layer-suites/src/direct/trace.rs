@@ -37,7 +37,8 @@ pub fn describe_group(machine: &impl GroupMachine) -> String {
         Phase::Outgoing { to, .. } => format!(", serves {shard} while {to} copies it"),
         Phase::Incoming { .. } => format!(", waits for {shard}"),
     });
-    let frozen = group.former().filter(|(.., copy)| !copy.is_dropped);
-    let frozen = frozen.map(|(shard, config, _)| format!(", has frozen {shard} under {config}"));
+    let frozen = group.former().filter(|former| !former.copy.is_dropped);
+    let frozen =
+        frozen.map(|former| format!(", has frozen {} under {}", former.shard, former.config));
     format!("{} is at {}{}", group.gid(), group.map().num, owned.chain(frozen).collect::<String>())
 }

@@ -229,10 +229,10 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             return;
         };
         let request_id = match result {
-            JobResult::Saved(upto, _) | JobResult::Restored(upto, _) => {
+            JobResult::Saved { upto, .. } | JobResult::Restored(upto, _) => {
                 WRITE_REQUEST_ID_BASE + upto.0
             }
-            JobResult::Verified(..) | JobResult::Damaged(_) | JobResult::Failed(_) => {
+            JobResult::Verified { .. } | JobResult::Damaged(_) | JobResult::Failed(_) => {
                 WRITE_REQUEST_ID_BASE
             }
             _ => 0,

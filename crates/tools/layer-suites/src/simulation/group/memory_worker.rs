@@ -26,12 +26,12 @@ impl MemoryWorker {
         Some(match job {
             Job::Save { upto, keep, payload } => {
                 self.store(upto, keep, to_file(upto, payload));
-                JobResult::Saved(upto, self.files[&upto].len() as u64)
+                JobResult::Saved { upto, size: self.files[&upto].len() as u64 }
             }
             Job::Verify { upto, keep } => {
                 let file = Bytes::from(std::mem::take(&mut self.download));
                 self.store(upto, keep, file);
-                JobResult::Verified(upto, self.files[&upto].len() as u64)
+                JobResult::Verified { upto, size: self.files[&upto].len() as u64 }
             }
             Job::Decode(upto, _) => {
                 let file = self.files[&upto].clone();
@@ -39,7 +39,7 @@ impl MemoryWorker {
                 let decode = move || Restored::<M>::from_snapshot(&file).map(Restored::into_any);
                 JobResult::Restored(upto, RestoredState(Arc::new(decode)))
             }
-            Job::LoadChunk(load_id, request) => {
+            Job::LoadChunk { load_id, request } => {
                 let chunk = self.files.get(&request.tag).map(|file| {
                     let start = file.len().min(request.offset as usize);
                     let bytes = file.slice(start..file.len().min(start + chunk_bytes));

@@ -27,7 +27,7 @@ pub(crate) struct QueueId {
 impl QueueId {
     /// Returns the queue for a `job` that this incarnation of `node` submits.
     pub(crate) fn of(job: &Job, node: NodeId, incarnation: u64) -> Self {
-        Self { node, incarnation, loads_chunks: matches!(job, Job::LoadChunk(..)) }
+        Self { node, incarnation, loads_chunks: matches!(job, Job::LoadChunk { .. }) }
     }
 }
 
@@ -111,7 +111,7 @@ impl SimSnapshots {
         };
 
         // All replicas must write the same bytes for the snapshot at one index.
-        if let JobResult::Saved(upto, _) | JobResult::Verified(upto, _) = result {
+        if let JobResult::Saved { upto, .. } | JobResult::Verified { upto, .. } = result {
             probes.hit("snapshot taken");
             let file = &worker.files[&upto];
             let first = self.all_snapshots.entry(upto).or_insert_with(|| file.clone());

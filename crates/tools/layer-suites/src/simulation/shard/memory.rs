@@ -108,7 +108,7 @@ impl ShardedStore {
             }
         }
 
-        self.tell(io, node, Request::Headroom(disk, memory));
+        self.tell(io, node, Request::Headroom { disk, memory });
     }
 
     /// Measures the state of a replica after an event, and checks the invariants.

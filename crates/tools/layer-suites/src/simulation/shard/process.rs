@@ -27,7 +27,10 @@ use paxosrsm::{
     sessions,
 };
 use protocol::{Gid, NodeId, Time};
-use shardkv::{Connections, Error, layer::Environment};
+use shardkv::{
+    Connections, Error,
+    layer::{Environment, ReplicaAddr},
+};
 use shardmaster::{Command, GroupMembers, Query, QueryResult, Response};
 use tokio::sync::oneshot;
 
@@ -229,7 +232,7 @@ impl Environment for Process {
 
     fn attempt<'a>(
         &'a self,
-        (_, to, _): (Gid, NodeId, &str),
+        ReplicaAddr { node: to, .. }: ReplicaAddr<'_>,
         request: ClientRequest,
         deadline: Time,
         _: &'a mut Retries,

@@ -10,7 +10,9 @@ use paxosrsm::{
 use protocol::Gid;
 use shardkv::{
     Command, ConfigNum, MigratorCommand, ShardId,
-    layer::{Attachment, FormerShard, OwnedShard, Phase, RequestId, Shard, ShardSessions},
+    layer::{
+        Attachment, FormerEntry, FormerShard, OwnedShard, Phase, RequestId, Shard, ShardSessions,
+    },
 };
 use shardmaster::{ExpiredClients, ShardMap};
 use table::Table;
@@ -129,9 +131,14 @@ impl<M: GroupMachine> Observed<M> {
 
         let group = self.machine.group();
         if was_serving && group.serving(shard).is_none() {
-            let former = group.former().find(|(id, num, _)| *id == shard && *num == config);
-            if let Some((.., former)) = former {
-                self.transfers.frozen.push(Frozen { shard, config, state: former.shard.boxed() });
+            let former =
+                group.former().find(|former| former.shard == shard && former.config == config);
+            if let Some(former) = former {
+                self.transfers.frozen.push(Frozen {
+                    shard,
+                    config,
+                    state: former.copy.shard.boxed(),
+                });
             }
         } else if !was_serving && let Some(served) = group.serving(shard) {
             self.transfers.installed.push(Installed {
@@ -235,7 +242,7 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
     }
 
     fn former(&self) -> Box<dyn Iterator<Item = (ShardId, Former<'_>)> + '_> {
-        Box::new(self.machine.group().former().map(|(id, config, copy)| {
+        Box::new(self.machine.group().former().map(|FormerEntry { shard: id, config, copy }| {
             let FormerShard { to, is_dropped, ref shard } = *copy;
             let former = Former {
                 config,
