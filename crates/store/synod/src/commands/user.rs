@@ -55,29 +55,53 @@ pub(crate) fn run(command: UserCommand, format: Format) -> Result<(), CliError> 
         RoleName::Write => Role::Write,
         RoleName::Admin => Role::Admin,
     };
-    let password = add(&users, &name, &Permissions { role, prefixes: prefix, scripts })?;
+    let permissions = Permissions { role, prefixes: prefix, scripts };
+
+    let password = add(&users, &name, &permissions)?;
+
     let table = format!("the password of {name}, which is not shown again: {password}");
     output::print_result(format, &json!({ "user": name, "password": password }), &password, &table)
 }
 
-/// Adds a user to the file at `path`, and returns its password.
+/// Adds a user to the file at `path`, and returns the user's password.
+///
+/// Several commands may add users at the same time. Each reads the file and writes all of it again,
+/// so one command could overwrite the user that another has just added. If the file exists, its
+/// lock makes the commands take turns. A missing file cannot be locked, so only the first command
+/// may create it, and the others start again.
 fn add(path: &Path, name: &str, permissions: &Permissions) -> Result<String, CliError> {
     loop {
+        // The lock is held from before the file is read until the new text has been written.
         let lock = output_file::lock(path)?;
-        let added = users::add(path, name, permissions.clone());
-        let Added { text, password } = added.map_err(|error| match error {
-            Error::BadName => CliError::usage(error),
-            Error::Exists(_) => CliError::new(Exit::Refused, error),
-            _ => CliError::new(Exit::Environment, error),
-        })?;
-
         let if_exists = if lock.is_some() { IfExists::Replace } else { IfExists::Refuse };
-        let file = OutputFile::open(path, if_exists);
-        match file.and_then(|file| file.write(|output| output.write_all(text.as_bytes()))) {
-            // Another command has created the file meanwhile, and its user must stay.
+
+        // This call only computes the new text. It does not change the file.
+        let Added { text, password } =
+            users::add(path, name, permissions.clone()).map_err(users_error)?;
+
+        match write_text(path, &text, if_exists) {
+            Ok(()) => return Ok(password),
+            // Another command has created the file meanwhile, and `text` lacks that command's user.
+            // The next attempt locks the new file and reads it.
             Err(error) if error.exit == Exit::Refused => {}
-            result => return result.map(|()| password),
+            Err(error) => return Err(error),
         }
+    }
+}
+
+/// Writes `text` as the whole file at `path`. Fails with [`Exit::Refused`] if the file exists and
+/// `if_exists` forbids replacing it.
+fn write_text(path: &Path, text: &str, if_exists: IfExists) -> Result<(), CliError> {
+    let file = OutputFile::open(path, if_exists)?;
+    file.write(|output| output.write_all(text.as_bytes()))
+}
+
+/// Chooses the exit code for a user that cannot be added.
+fn users_error(error: Error) -> CliError {
+    match error {
+        Error::BadName => CliError::usage(error),
+        Error::Exists(_) => CliError::new(Exit::Refused, error),
+        _ => CliError::new(Exit::Environment, error),
     }
 }
 
