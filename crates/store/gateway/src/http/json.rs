@@ -1,4 +1,8 @@
-//! Keys, values, versions and deadlines in JSON, in the form that `synod -o json` prints.
+//! Keys, values, versions and deadlines in JSON.
+//!
+//! The form is that of `synod -o json`, with one difference. If a key or value has a byte below 32
+//! other than a tab or a line end, the gateway sends it as base64, while the command prints a
+//! string with escapes. Both programs read either form.
 
 use std::fmt;
 

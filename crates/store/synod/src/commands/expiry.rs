@@ -95,5 +95,5 @@ Examples:
   synod ttl service/web-1
   synod ttl service/web-1 -o json      with the deadline
 
-Plain output is the number of seconds by this machine's clock, rounded up, or `never`. Exits with 3
-if the key does not exist.";
+Plain output is the number of seconds by the time of the key's group, rounded up, or `never`. Exits
+with 3 if the key does not exist.";
