@@ -12,7 +12,7 @@
 //! A program takes a backup that `synod restore` reads like this:
 //!
 //! ```
-//! use cluster::backup::{Header, Reader, Writer};
+//! use cluster::backup::{Header, Put, Reader, Writer};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -35,13 +35,14 @@
 //! let mut writer = Writer::new(&mut file, header)?;
 //! while let Some(page) = backup.next_page().await? {
 //!     for (key, entry) in page {
-//!         writer.add(&(key, entry.value, entry.deadline))?;
+//!         writer.add(&Put { key, value: entry.value, deadline: entry.deadline })?;
 //!     }
 //! }
 //! writer.finish()?;
 //!
 //! let (mut reader, _) = Reader::open(&file[..])?;
-//! assert_eq!(reader.next_key()?, Some(("ada".into(), "100".into(), None)));
+//! let ada = Put { key: "ada".into(), value: "100".into(), deadline: None };
+//! assert_eq!(reader.next_key()?, Some(ada));
 //! assert_eq!(reader.next_key()?, None);
 //! # Ok(())
 //! # }
@@ -53,9 +54,7 @@ use bytes::Bytes;
 use datastore::{BackupSummary, MAX_KEY, MAX_VALUE, Timestamp};
 use lockmgr::Token;
 use protocol::{ClusterId, codec};
-
-/// A key, its value, and its deadline if it expires.
-pub type Put = (Bytes, Bytes, Option<Timestamp>);
+use serde::{Deserialize, Serialize};
 
 /// The first bytes of every backup.
 pub const MAGIC: &[u8; 8] = b"SYNODBAK";
@@ -64,6 +63,17 @@ pub const FORMAT_VERSION: u32 = 1;
 /// Enough for the largest key and value, their lengths and a deadline.
 const MAX_RECORD_BYTES: u64 = (MAX_KEY + MAX_VALUE + 64) as u64;
 const BUFFER_BYTES: usize = 256 << 10;
+
+/// A key with what is stored under it. Each record after the header holds one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Put {
+    /// The key.
+    pub key: Bytes,
+    /// The key's value.
+    pub value: Bytes,
+    /// The time at which the key expires, or `None` if it never does.
+    pub deadline: Option<Timestamp>,
+}
 
 /// The origin of a backup.
 #[derive(Clone, Copy, Debug)]
@@ -237,12 +247,11 @@ impl<R: Read> Reader<R> {
         }
 
         self.totals.keys += 1;
-        let (key, value, deadline): Put =
-            codec::decode(&record, MAX_RECORD_BYTES).map_err(|_| INVALID_RECORD)?;
-        if key.len() > MAX_KEY || value.len() > MAX_VALUE {
+        let put: Put = codec::decode(&record, MAX_RECORD_BYTES).map_err(|_| INVALID_RECORD)?;
+        if put.key.len() > MAX_KEY || put.value.len() > MAX_VALUE {
             return Err(INVALID_RECORD);
         }
-        Ok(Some((key, value, deadline)))
+        Ok(Some(put))
     }
 
     /// Returns the totals so far.

@@ -35,7 +35,8 @@ impl Room {
 
     /// Returns the room that a key needs.
     #[must_use]
-    pub fn for_key((key, value, deadline): &Put) -> Self {
+    pub fn for_key(put: &Put) -> Self {
+        let Put { key, value, deadline } = put;
         let entry = Entry { value: value.clone(), deadline: *deadline, ..Entry::default() };
         let (memory_bytes, snapshot_bytes) = datastore::entry_bytes(key, &entry);
         Self {

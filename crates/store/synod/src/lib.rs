@@ -76,6 +76,7 @@ mod supervisor;
 
 pub use self::gateway::MonitorFlags;
 pub use cli::command;
+pub use cluster::backup::Put;
 pub use commands::serve::NodeFlags;
 pub use commands::testing::local_cluster::supervise;
 pub use dispatch::main;

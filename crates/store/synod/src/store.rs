@@ -450,21 +450,21 @@ impl Client {
     /// command, in which a deadline counts as a second operation on its key.
     pub async fn put_batch(&mut self, puts: Vec<Put>) -> Result<(), CliError> {
         let layer = self.layer().await?;
-        if puts.iter().any(|(.., deadline)| deadline.is_some()) {
+        if puts.iter().any(|put| put.deadline.is_some()) {
             Feature::Expiry.check(layer)?;
         }
 
         match &mut self.kind {
             Kind::Kv(client) => {
-                let pairs = puts.into_iter().map(|(key, value, _)| (key, value));
+                let pairs = puts.into_iter().map(|put| (put.key, put.value));
                 client.put_many(pairs.collect()).await?;
             }
             Kind::Shard(client) if layer != Service::Shardkv => {
                 put_by_group(client.txn2pc(), puts).await?;
             }
             Kind::Shard(_) | Kind::Pb(_) => {
-                for (key, value, _) in puts {
-                    self.put(key, value).await?;
+                for put in puts {
+                    self.put(put.key, put.value).await?;
                 }
             }
         }
@@ -570,7 +570,7 @@ async fn put_by_group(client: &txn2pc::Client, puts: Vec<Put>) -> Result<(), Cli
 
     // The operations for each shard of each group.
     let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
-    for (key, value, deadline) in puts {
+    for Put { key, value, deadline } in puts {
         let shard = map.shard_of(&key);
         let ops = groups.entry(map.owner(shard)).or_default().entry(shard).or_default();
         ops.push((key.clone(), Op::Put(value)));

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use cluster::{
     Timestamp, Version,
-    backup::{Header, Writer},
+    backup::{Header, Put, Writer},
     founding::Description,
     health::MemberState,
     message::{Reply, Request},
@@ -288,8 +288,10 @@ fn files_match_golden_bytes() {
     let header = Header { cluster: ClusterId(8), time: Timestamp(9), summary, last_token };
     let mut backup = Vec::new();
     let mut writer = Writer::new(&mut backup, header).unwrap();
-    writer.add(&("a".into(), "v".into(), None)).unwrap();
-    writer.add(&("b".into(), "w".into(), Some(Timestamp(300)))).unwrap();
+    writer.add(&Put { key: "a".into(), value: "v".into(), deadline: None }).unwrap();
+    writer
+        .add(&Put { key: "b".into(), value: "w".into(), deadline: Some(Timestamp(300)) })
+        .unwrap();
     writer.finish().unwrap();
     golden.add("backup", &backup);
     golden.finish();

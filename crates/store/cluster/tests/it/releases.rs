@@ -10,7 +10,7 @@ use std::{
 
 use cluster::{
     Bytes, Client, Expiry, KeyRange, Timestamp,
-    backup::{Header, Writer},
+    backup::{Header, Put, Writer},
     registry::{Build, Change, Command, FIRST_SET, Registry},
     storage::Storage,
 };
@@ -224,7 +224,7 @@ async fn write_backup(client: &Client, registry: &Registry, path: &Path) {
     let mut writer = Writer::new(fs::File::create(path).unwrap(), header).unwrap();
     while let Some(page) = backup.next_page().await.unwrap() {
         for (key, entry) in page {
-            writer.add(&(key, entry.value, entry.deadline)).unwrap();
+            writer.add(&Put { key, value: entry.value, deadline: entry.deadline }).unwrap();
         }
     }
     writer.finish().unwrap();

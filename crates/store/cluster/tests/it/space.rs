@@ -10,6 +10,7 @@ use std::{
 
 use cluster::{
     Client, Config, KeyRange, Node,
+    backup::Put,
     probe::{Hosted, Probe, client_obstacle},
     room::Room,
 };
@@ -243,7 +244,7 @@ async fn keys_of_a_store_that_many_clients_have_filled_fit_into_its_nodes() {
         simulation.faults.clear();
         let mut needed = Room::default();
         for (key, entry) in client.list(KeyRange::default()).await.unwrap() {
-            needed += Room::for_key(&(key, entry.value, None));
+            needed += Room::for_key(&Put { key, value: entry.value, deadline: None });
         }
         assert!(needed.memory_bytes > QUOTA_BYTES as u64 * 9 / 10, "{needed:?}");
         let view = simulation.admin().await.overview().await;

@@ -7,7 +7,7 @@ use std::{
 
 use bytesize::ByteSize;
 use clap::Args;
-use cluster::backup::{Header, Totals, Writer};
+use cluster::backup::{Header, Put, Totals, Writer};
 use lockmgr::Token;
 use serde_json::json;
 
@@ -79,7 +79,8 @@ async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals)
     let mut progress = Progress::new("saving", summary.keys);
     while let Some(page) = backup.next_page().await? {
         for (key, entry) in page {
-            writer.add(&(key, entry.value, entry.deadline)).map_err(failed)?;
+            let put = Put { key, value: entry.value, deadline: entry.deadline };
+            writer.add(&put).map_err(failed)?;
         }
         progress.update(writer.totals());
     }

@@ -164,10 +164,9 @@ struct Queue {
 impl Batches {
     /// Adds a key. Blocks while its client's queue is full, and fails if the client has failed.
     pub(crate) fn push(&mut self, put: Put) -> Result<(), CliError> {
-        let (key, value, _) = &put;
-        let client = crc32c::crc32c(key) as usize % self.0.len();
+        let client = crc32c::crc32c(&put.key) as usize % self.0.len();
         let queue = &mut self.0[client];
-        let size = key.len() + value.len();
+        let size = put.key.len() + put.value.len();
         if queue.unsent.len() == MAX_BATCH_LINES || queue.unsent_bytes + size > MAX_BATCH_BYTES {
             queue.send()?;
         }
@@ -303,18 +302,18 @@ fn parse_line(
     line.pop_if(|last| *last == b'\n');
 
     let line = Bytes::from(line);
-    let put = match input_format {
+    let parsed = match input_format {
         InputFormat::Tsv => parse_tsv(&line),
         InputFormat::Json => parse_json(&line),
     };
+    let put = parsed.map_err(CliError::usage)?;
 
-    let (key, value, deadline) = put.map_err(CliError::usage)?;
-    check_size("key", &key, MAX_KEY)?;
-    check_size("value", &value, MAX_VALUE)?;
-    if deadline.is_some() {
+    check_size("key", &put.key, MAX_KEY)?;
+    check_size("value", &put.value, MAX_VALUE)?;
+    if put.deadline.is_some() {
         Feature::Expiry.check(layer)?;
     }
-    Ok((key, value, deadline))
+    Ok(put)
 }
 
 fn check_size(part: &str, bytes: &[u8], limit: usize) -> Result<(), CliError> {
@@ -328,7 +327,7 @@ fn parse_tsv(line: &Bytes) -> Result<Put, &'static str> {
     let Some(tab) = line.iter().position(|byte| *byte == b'\t') else {
         return Err("there is no tab between key and value (JSON needs --format json)");
     };
-    Ok((line.slice(..tab), line.slice(tab + 1..), None))
+    Ok(Put { key: line.slice(..tab), value: line.slice(tab + 1..), deadline: None })
 }
 
 fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
@@ -346,7 +345,7 @@ fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
             Some(time.into())
         }
     };
-    Ok((key, value, deadline))
+    Ok(Put { key, value, deadline })
 }
 
 pub(crate) const HELP: &str = "\

@@ -99,8 +99,7 @@ fn read_keys(
     let now = Timestamp::from(SystemTime::now());
     let mut expired = 0_u64;
     while let Some(put) = reader.next_key().map_err(failed)? {
-        let (_, _, deadline) = put;
-        if deadline.is_some_and(|deadline| deadline <= now) {
+        if put.deadline.is_some_and(|deadline| deadline <= now) {
             expired += 1;
         }
         batches.push(put)?;

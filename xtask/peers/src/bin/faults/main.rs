@@ -21,7 +21,7 @@ use protocol::{Gid, Rng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use shardmaster::{Change, ShardId};
-use synod::Client;
+use synod::{Client, Put};
 use tokio::task::JoinSet;
 
 #[global_allocator]
@@ -95,7 +95,10 @@ fn client(cluster: &ProcessCluster, seed: u64) -> Client {
 async fn fill(cluster: &ProcessCluster, keys: &[Bytes]) -> Result<()> {
     let mut fillers = JoinSet::new();
     for (share, seed) in keys.chunks(keys.len() / FILLERS + 1).zip(0..) {
-        let puts: Vec<_> = share.iter().map(|key| (key.clone(), VALUE.clone(), None)).collect();
+        let puts: Vec<_> = share
+            .iter()
+            .map(|key| Put { key: key.clone(), value: VALUE.clone(), deadline: None })
+            .collect();
         let mut client = client(cluster, seed);
         fillers.spawn_local(async move {
             for batch in puts.chunks(FILL_BATCH_KEYS) {

@@ -59,11 +59,10 @@ impl Needs {
         let mut progress = Progress::new("measuring", totals.keys);
         let now = Timestamp::from(SystemTime::now());
         while let Some(put) = reader.next_key()? {
-            let (key, _, deadline) = &put;
             if let Some(filter) = &mut needs.replaced {
-                filter.insert(key);
+                filter.insert(&put.key);
             }
-            if deadline.is_none_or(|deadline| deadline > now) {
+            if put.deadline.is_none_or(|deadline| deadline > now) {
                 needs.add(&put);
             }
             progress.update(reader.totals());
@@ -73,8 +72,7 @@ impl Needs {
     }
 
     fn add(&mut self, put: &Put) {
-        let (key, _, _) = put;
-        let gid = self.map.owner(self.map.shard_of(key));
+        let gid = self.map.owner(self.map.shard_of(&put.key));
         *self.groups.entry(gid).or_default() += Room::for_key(put);
     }
 
@@ -90,7 +88,7 @@ impl Needs {
                 for (key, entry) in page {
                     if !replaced.may_contain(&key) {
                         subject = "the backup and the store's other keys do";
-                        self.add(&(key, entry.value, entry.deadline));
+                        self.add(&Put { key, value: entry.value, deadline: entry.deadline });
                     }
                 }
                 Ok(())
