@@ -120,6 +120,8 @@ async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     let unused = client_of(&simulation, 1).await;
     let mut admin = simulation.admin().await;
     assert_works(&used).await;
+
+    // A new cluster is founded at the same addresses while the clients are cut off.
     simulation.faults.isolate("client");
     for machine in 1..=3 {
         simulation.kill(machine).await;
@@ -130,13 +132,16 @@ async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     }
     simulation.wait_for_layout(3, 1).await;
     simulation.faults.clear();
+
     for client in [&used, &unused, &used, &unused] {
         client.get("key").await.unwrap_err();
         assert!(client.lock_session(LEASE).await.is_err());
     }
+
     let connect = |id| Client::connect_to(simulation.network("client"), "db1:7001", Some(id));
     assert!(connect(admin.registry().cluster).await.is_err());
     assert_works(&connect(simulation.admin().await.registry().cluster).await.unwrap()).await;
+
     // A higher id at the address of node 1 shows a lost disk only if it is of the same cluster.
     simulation.move_disks(&[(1, 2), (2, 1)]).await;
     simulation.wait_for_layout(3, 1).await;

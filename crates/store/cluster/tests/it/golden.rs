@@ -75,6 +75,7 @@ fn overview() -> Overview {
         available_bytes: 2,
         memory: Some(memory),
     };
+
     let peer = PeerHealth {
         node: NodeId(2),
         last_contact: Some(time),
@@ -82,14 +83,16 @@ fn overview() -> Overview {
         is_disk_stalled: true,
         is_refused: false,
     };
-    let leader = Some(LeaderReport { node: NODE, membership, peers: vec![peer] });
-    let group = GroupReport { replicas: [(NODE, replica)].into(), leader };
+    let leader = LeaderReport { node: NODE, membership, peers: vec![peer] };
+    let group = GroupReport { replicas: [(NODE, replica)].into(), leader: Some(leader) };
+
     let shards = ShardsReport {
         latest: shardmaster::ConfigNum(4),
         joined: [(GID, 5)].into(),
         draining: [Gid(2)].into(),
         lost: [Gid(3)].into(),
     };
+
     Overview {
         registry: registry(),
         contacts: [(NodeId(1), Contact::Up(time)), (NODE, Contact::Down(time))].into(),
@@ -104,6 +107,7 @@ fn overview() -> Overview {
 #[test]
 fn registry_matches_golden_bytes() {
     let mut golden = golden("registry");
+
     golden.section("changes, and a command: the version, then a change");
     golden.add_messages(
         &[
@@ -138,11 +142,13 @@ fn registry_matches_golden_bytes() {
         ),
     );
     golden.add("command", &Command { version: 300, change: Change::Drop(GID) }.to_bytes());
+
     golden.section("responses");
     golden.add("done", &Response(Ok(())).to_bytes());
     for refusal in [Refusal::Outdated, Refusal::Full, Refusal::Invalid] {
         golden.add(&format!("{refusal:?}"), &Response(Err(refusal)).to_bytes());
     }
+
     golden.section("the phases of a set, and a snapshot without the session table");
     golden.add_messages(
         &[Phase::Founding, Phase::Serving, Phase::Draining],
@@ -159,6 +165,7 @@ fn registry_matches_golden_bytes() {
 #[test]
 fn messages_match_golden_bytes() {
     let mut golden = golden("calls");
+
     golden.section("requests");
     golden.add_messages(
         &[
@@ -184,6 +191,7 @@ fn messages_match_golden_bytes() {
             "restoring" => Request::Restoring(..),
         ),
     );
+
     golden.section("replies");
     golden.add_messages(
         &[
@@ -211,6 +219,7 @@ fn messages_match_golden_bytes() {
             "reply noted" => Reply::Noted,
         ),
     );
+
     add_parts_of_replies(&mut golden);
     golden.finish();
 }
@@ -241,6 +250,7 @@ fn add_parts_of_replies(golden: &mut Golden) {
             "small successor" => RemovalRefusal::SmallSuccessor(..),
         ),
     );
+
     golden.section("resources of a shortage");
     golden.add_messages(
         &[Resource::Memory, Resource::Quota, Resource::Disk],
@@ -250,6 +260,7 @@ fn add_parts_of_replies(golden: &mut Golden) {
             "disk" => Resource::Disk,
         ),
     );
+
     golden.section("states of a replica");
     golden.add_messages(
         &[

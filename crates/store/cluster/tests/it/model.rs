@@ -170,33 +170,49 @@ impl Model {
 
     fn report(&self, group: GroupId) -> GroupReport {
         let Some(membership) = self.groups.get(&group) else { return GroupReport::default() };
-        let running = self.registry.nodes_of(group.set()).filter(|node| self.is_up(*node));
-        let replica = |node| {
-            let membership = membership.member(node).map(|_| Arc::clone(membership));
-            let state = if membership.is_some() { MemberState::Up } else { MemberState::NoMember };
-            let report = ReplicaReport {
-                state,
-                disk: Some(self.registry.nodes[&node].disk),
-                membership,
-                bytes: self.group_bytes,
-                available_bytes: self.available_bytes,
-                memory: self.memory,
-            };
-            (node, report)
-        };
-        let health = |node| {
-            let lag =
-                self.is_up(node).then_some(if self.lagging.contains(&node) { 1000 } else { 0 });
-            PeerHealth { node, last_contact: lag.map(|_| Duration::ZERO), lag, ..<_>::default() }
-        };
-        let leader = membership.voters.keys().copied().find(|node| self.is_up(*node));
-        let leader = leader.filter(|_| self.has_majority(membership)).map(|node| {
-            let peers =
-                membership.members().filter(|(id, _)| *id != node).map(|(id, _)| health(id));
-            LeaderReport { node, membership: Arc::clone(membership), peers: peers.collect() }
-        });
-        let replicas = running.filter(|node| !membership.is_retired(*node)).map(replica).collect();
-        GroupReport { replicas, leader }
+
+        let mut replicas = BTreeMap::new();
+        for node in self.registry.nodes_of(group.set()) {
+            if self.is_up(node) && !membership.is_retired(node) {
+                replicas.insert(node, self.replica_report(node, membership));
+            }
+        }
+        GroupReport { replicas, leader: self.leader_report(membership) }
+    }
+
+    fn replica_report(&self, node: NodeId, membership: &Arc<Membership>) -> ReplicaReport {
+        let is_member = membership.member(node).is_some();
+        ReplicaReport {
+            state: if is_member { MemberState::Up } else { MemberState::NoMember },
+            disk: Some(self.registry.nodes[&node].disk),
+            membership: is_member.then(|| Arc::clone(membership)),
+            bytes: self.group_bytes,
+            available_bytes: self.available_bytes,
+            memory: self.memory,
+        }
+    }
+
+    /// The first voter that is up leads, if the group has a majority.
+    fn leader_report(&self, membership: &Arc<Membership>) -> Option<LeaderReport> {
+        if !self.has_majority(membership) {
+            return None;
+        }
+        let leader = membership.voters.keys().copied().find(|node| self.is_up(*node))?;
+        let peers = membership
+            .members()
+            .filter(|(node, _)| *node != leader)
+            .map(|(node, _)| self.peer_health(node))
+            .collect();
+        Some(LeaderReport { node: leader, membership: Arc::clone(membership), peers })
+    }
+
+    fn peer_health(&self, node: NodeId) -> PeerHealth {
+        let mut health = PeerHealth { node, ..PeerHealth::default() };
+        if self.is_up(node) {
+            health.last_contact = Some(Duration::ZERO);
+            health.lag = Some(if self.lagging.contains(&node) { 1000 } else { 0 });
+        }
+        health
     }
 
     pub fn has_majority(&self, membership: &Membership) -> bool {

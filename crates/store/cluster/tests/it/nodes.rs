@@ -84,20 +84,29 @@ async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
     for key in &keys {
         client.put(key.clone(), "value").await.unwrap();
     }
+
     let first_set: Vec<_> = view.registry.nodes_of(Gid(1)).collect();
     let mut others = Vec::new();
     for machine in 1..=6 {
-        others.extend((!first_set.contains(&simulation.id(machine).await)).then_some(machine));
+        let node = simulation.id(machine).await;
+        if !first_set.contains(&node) {
+            others.push(machine);
+        }
     }
+
+    // The first set holds the registry, and stays down.
     for machine in 1..=6 {
         simulation.kill(machine).await;
     }
     for machine in others {
         simulation.start(machine).await;
     }
+
     let mut found = 0;
     for key in &keys {
-        found += usize::from(client.get(key.clone()).await.is_ok_and(|value| value.is_some()));
+        if let Ok(Some(_)) = client.get(key.clone()).await {
+            found += 1;
+        }
     }
     assert!((1..keys.len()).contains(&found), "{found} keys are in group 2");
 }

@@ -38,6 +38,7 @@ async fn keys_are_unlocked_although_their_leader_cannot_reach_the_other_group() 
     let leader = label(&view, view.leader(SECOND_GROUP).unwrap().node);
     let addr = format!("{leader}:7001");
     let local = Client::connect_over(simulation.network(leader), &addr).await.unwrap();
+
     let keys: Vec<_> = (0..8).map(|key| format!("k{key}")).collect();
     let write = async |value: &'static str| {
         let keys = &keys;
@@ -51,8 +52,10 @@ async fn keys_are_unlocked_although_their_leader_cannot_reach_the_other_group() 
     };
     write("old").await.unwrap();
     sleep(FEW_SECONDS).await;
+
     cut_leader(&simulation, &view, SECOND_GROUP, Gid(1));
     write("new").await.unwrap_err();
+
     let values = simulation.client().await.get_many(keys.clone()).await.unwrap();
     assert!(values.iter().all(|value| *value == Some("old".into())), "{values:?}");
 }

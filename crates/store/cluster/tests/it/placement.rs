@@ -50,10 +50,14 @@ fn tolerance_counts_voters_that_are_up() {
         (5, "abcde", None, (2, 2), (2, 1)),
     ] {
         let mut model = Model::settled(replicas, zones);
-        model.down.extend(down.map(NodeId));
-        let it = tolerance_of(&model);
-        let found = ((it.nodes, it.zones), (it.wanted_nodes, it.wanted_zones));
-        assert_eq!(found, (survived, wanted), "{replicas} replicas in {zones}");
+        if let Some(node) = down {
+            model.down.insert(NodeId(node));
+        }
+
+        let tolerance = tolerance_of(&model);
+        let context = format!("{replicas} replicas in {zones}");
+        assert_eq!((tolerance.nodes, tolerance.zones), survived, "{context}");
+        assert_eq!((tolerance.wanted_nodes, tolerance.wanted_zones), wanted, "{context}");
     }
 }
 
@@ -161,18 +165,20 @@ fn only_one_set_is_told_to_use_the_only_spare_and_none_while_a_repair_needs_it()
 async fn status_says_what_five_replicas_lack_until_they_have_it() {
     let mut simulation = Simulation::new(0).await;
     for (machine, zone) in (1..).zip(["a", "a", "b", "c", "b"]) {
-        let config = simulation.config(machine);
-        let config = cluster::Config { replicas: Some(5), zone: zone.into(), ..config };
+        let config =
+            cluster::Config { replicas: Some(5), zone: zone.into(), ..simulation.config(machine) };
         simulation.nodes.insert(machine, cluster::Node::start(config).await.unwrap());
         if machine < 3 {
             continue;
         }
+
         simulation.wait_for_layout(machine.into(), 1).await;
         let status = simulation.status().await;
         if machine == 5 {
             assert_eq!(status, "healthy: 5 of 5 nodes up, 2 more can fail, or any one zone");
             continue;
         }
+
         // The fourth node is in a third zone, but does not vote.
         for part in [
             "nodes up, 1 more can fail, but not a whole zone",

@@ -391,6 +391,7 @@ fn drain_that_would_not_fit_is_refused() {
     let refusal = |resource, needed_bytes, bytes| {
         Err(RemovalRefusal::NoRoom(Gid(2), FIRST_SET, Shortage { resource, needed_bytes, bytes }))
     };
+
     for (percent, available_bytes, expected) in [
         (40, u64::MAX, Ok(())),
         (60, u64::MAX, refusal(Resource::Quota, 1200, 900)),
@@ -401,16 +402,14 @@ fn drain_that_would_not_fit_is_refused() {
         model.available_bytes = available_bytes;
         assert_eq!(model.remove(NodeId(6)), expected, "{percent} % with {available_bytes} free");
     }
+
     for (data_bytes, expected) in [(400, Ok(())), (600, refusal(Resource::Memory, 1200, 900))] {
         let mut model = Model::settled(3, "------");
-        let resident_bytes = 0;
-        let limit_bytes = 2000;
-        let data_limit_bytes = 1000;
         model.memory = Some(MemoryUse {
-            resident_bytes,
-            limit_bytes,
+            resident_bytes: 0,
+            limit_bytes: 2000,
             data_bytes,
-            data_limit_bytes,
+            data_limit_bytes: 1000,
             ..MemoryUse::default()
         });
         assert_eq!(model.remove(NodeId(6)), expected, "{data_bytes} bytes in memory");

@@ -20,22 +20,27 @@ async fn requests_at_any_replica_wait_for_at_most_one_timeout() {
         shardkv::Client::new(connections.clone(), seed).get("k".into()).await.unwrap();
         let client = shardkv::Client::new(connections.clone(), seed);
         client.close_request(client.open_request().await.unwrap());
-        clients.push((client, seed % 2 == 0));
+        let is_writer = seed % 2 == 0;
+        clients.push((client, is_writer));
     }
+
     let view = simulation.wait_for_layout(3, 1).await;
     let leader = view.leader(GroupId::Shards(FIRST_SET)).unwrap().node;
     simulation.faults.isolate(view.registry.nodes[&leader].address.trim_end_matches(":7001"));
+
     let started = Instant::now();
     let waits = join_all(clients.iter().map(async |(client, is_writer)| {
         if *is_writer {
-            _ = client.append("k".into(), "x".into()).await.unwrap();
+            client.append("k".into(), "x".into()).await.unwrap();
         } else {
-            _ = client.get("k".into()).await.unwrap();
+            client.get("k".into()).await.unwrap();
         }
         started.elapsed()
     }))
     .await;
     assert!(waits.iter().all(|wait| *wait < Duration::from_millis(1500)), "{waits:?}");
-    let (value, _) = clients[0].0.get("k".into()).await.unwrap().unwrap();
+
+    let (client, _) = &clients[0];
+    let (value, _) = client.get("k".into()).await.unwrap().unwrap();
     assert_eq!(value.len(), 12, "each append is applied once");
 }

@@ -282,12 +282,14 @@ impl Simulation {
             // The leader sees the latest fault only in its next round, up to 400 ms later.
             sleep(Duration::from_millis(600)).await;
             let view = self.admin().await.overview().await;
-            let answers = |(group, report): (&GroupId, &cluster::overview::GroupReport)| {
-                report.replicas.keys().copied().eq(view.registry.nodes_of(group.set()))
-            };
+
+            let all_nodes_answer =
+                |(group, report): (&GroupId, &cluster::overview::GroupReport)| {
+                    report.replicas.keys().copied().eq(view.registry.nodes_of(group.set()))
+                };
             if view.registry.nodes.len() == nodes
                 && view.registry.sets.len() == sets
-                && view.groups.iter().all(answers)
+                && view.groups.iter().all(all_nodes_answer)
                 && view.shards.is_some()
                 && findings(&view).iter().all(|finding| finding.severity == Severity::Remark)
             {

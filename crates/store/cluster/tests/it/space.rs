@@ -151,6 +151,7 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
         simulation.start(machine).await;
     }
     simulation.wait_for_layout(6, 2).await;
+
     let client = simulation.client().await;
     let store = client.store().shardkv();
     let map = store.latest_map().await.unwrap();
@@ -158,8 +159,10 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
         let mut keys = (0..100).map(|number| number.to_string());
         keys.find(|key| map.owner(map.shard_of(key.as_bytes())) == gid).unwrap()
     });
+
     resident.store(MEMORY_BYTES, Relaxed);
     sleep(Duration::from_secs(2)).await;
+
     let assert_refused = async |keys: &[&String]| {
         let write = async |txn: txn2pc::Txn| {
             txn.get_for_update(full.clone()).await?;
@@ -171,9 +174,11 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
         let error = client.transaction(write).await.unwrap_err().to_string();
         assert!(error.contains("out of space"), "{error}");
     };
+
     let group = store.environment().connections().unwrap().group(Gid(1), &map);
     let node = simulation.id(1).await;
     let commands = async || group.status(node).await.unwrap().replica.commands;
+
     let before = commands().await;
     let started = Instant::now();
     for _ in 0..10 {
@@ -181,6 +186,7 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
     }
     assert!(started.elapsed() < Duration::from_millis(500), "a lock has outlived its transaction");
     assert!(commands().await < before + 5, "a refusal within one group needs no command");
+
     for _ in 0..2 * shardkv::Limits::DEFAULT.max_responses + 10 {
         assert_refused(&[&full, &other]).await;
     }

@@ -33,10 +33,12 @@ async fn prepare_across_cut(simulation: &Simulation, near: Gid, far: Gid) {
         }
         Ok(())
     };
+
     // These writes wait until both shards have reached their groups.
     for key in keys {
         client.put(key.clone(), "old").await.unwrap();
     }
+
     let label = |node| view.registry.nodes[&node].address.split(':').next().unwrap();
     for one in view.registry.nodes_of(near).map(label).chain(["client"]) {
         for other in view.registry.nodes_of(far).map(label) {
@@ -44,6 +46,7 @@ async fn prepare_across_cut(simulation: &Simulation, near: Gid, far: Gid) {
             simulation.faults.cut(other, one);
         }
     }
+
     assert!(client.transaction(write).await.unwrap_err().is_outcome_unknown());
 }
 

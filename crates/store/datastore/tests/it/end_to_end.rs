@@ -83,6 +83,7 @@ async fn listing_returns_each_key_once_while_its_shard_moves() {
     let client = cluster.datastore_client(1);
     let keys = keys("key/", 3 * MAX_PAGE_KEYS);
     put_all(&client, &keys, "v").await;
+
     let is_moved = std::cell::Cell::new(false);
     let move_shards = async {
         cluster.join(2).await;
@@ -133,6 +134,7 @@ async fn scan_finds_every_key_once_despite_migration() {
     let map = client.shardkv().latest_map().await.expect("a map");
     let shard = map.shard_of(b"{7}");
     put_all(&client, &keys("{7}/", 10_000), "v").await;
+
     let mut found = Vec::new();
     let mut next = Some(b("{7}"));
     for moves in 0.. {
@@ -141,6 +143,8 @@ async fn scan_finds_every_key_once_despite_migration() {
         let page = client.scan(Scan::new(range)).await.expect("a page");
         found.extend(page.entries.into_iter().map(|(key, _)| key));
         next = page.next;
+
+        // The shard changes its group after each of the first two pages.
         if moves < 2 {
             let mut master = cluster.master();
             let owner = master.map(None).await.expect("a map").owner(shard);
@@ -149,6 +153,7 @@ async fn scan_finds_every_key_once_despite_migration() {
             assert_eq!(master.wait_until_installed(num, TIMEOUT).await, Ok(true));
         }
     }
+
     assert_eq!(found.len(), 10_000);
     assert!(found.is_sorted_by(|a, b| a < b), "the keys must ascend");
     cluster.stop_all().await;
@@ -186,6 +191,7 @@ async fn watch_follows_moves_and_a_failover_and_resumes_from_its_position() {
     cluster.join(1).await;
     let client = cluster.datastore_client(1);
     let mut watch = client.watch(KeyRange::prefix("key/"), None).await.expect("a watch");
+
     for round in 0..5 {
         let mut written = Vec::new();
         let write = async {
@@ -210,8 +216,10 @@ async fn watch_follows_moves_and_a_failover_and_resumes_from_its_position() {
             }
         };
         tokio::join!(write, read, disturb);
+
         seen.sort();
         assert_eq!(seen, written);
+
         if round == 2 {
             cluster.kill(leader(connect(&cluster, 2).await).await);
         } else if round == 3 {

@@ -135,14 +135,19 @@ fn operations_keep_replace_or_remove_the_deadline() {
         (vec![Op::Delete, add], Some("1"), None),
         (vec![Op::Expire(Expiry::At(Timestamp(110)))], None, None),
     ];
+
     for (ops, expected, expected_deadline) in cases {
         let mut harness = Harness::new(1, &[1]);
         let group = harness.group(1);
         put_expiring(group, (1, 100), "a", 30);
-        group.apply(exec((2, 110), &ops.iter().map(|op| ("a", op.clone())).collect::<Vec<_>>()));
-        assert_eq!((value(group, "a"), deadline(group, "a")), (expected.map(b), expected_deadline));
+
+        let ops_on_key: Vec<_> = ops.iter().map(|op| ("a", op.clone())).collect();
+        group.apply(exec((2, 110), &ops_on_key));
+        assert_eq!(value(group, "a"), expected.map(b));
+        assert_eq!(deadline(group, "a"), expected_deadline);
+
         tick(group, 130);
-        let survivor = expected.filter(|_| expected_deadline != Some(130));
+        let survivor = if expected_deadline == Some(130) { None } else { expected };
         assert_eq!(value(group, "a"), survivor.map(b), "{ops:?}");
     }
 }

@@ -83,16 +83,26 @@ pub fn prepare(client: u64, ops: &[(&str, Op)]) -> Command {
     })
 }
 
+/// What [`decide`] does with a prepared transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Commit,
+    Abort,
+}
+
 /// Builds the `Decide` for shard 0.
-pub fn decide(client: u64, commit: bool) -> Command {
-    let shard = ShardId(0);
-    let participants = PARTICIPANTS.into();
-    let decisions = vec![Decision { id: id(client), shard, commit, participants }];
+pub fn decide(client: u64, verdict: Verdict) -> Command {
+    let decisions = vec![Decision {
+        id: id(client),
+        shard: ShardId(0),
+        commit: verdict == Verdict::Commit,
+        participants: PARTICIPANTS.into(),
+    }];
     txn2pc::Command::Decide { decisions, can_wait: false }.into()
 }
 
 pub fn commit(client: u64) -> Command {
-    decide(client, true)
+    decide(client, Verdict::Commit)
 }
 
 /// Returns the response to an `Exec`.

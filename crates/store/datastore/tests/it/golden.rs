@@ -146,6 +146,7 @@ fn check_commands(golden: &mut Golden) {
         "command of a lower layer" => Command::Txn2pc(_),
     );
     add_messages(golden, &commands(), variants);
+
     golden.section("responses");
     let variants = simulator::variants!(Response:
         "wrong group" => Response::WrongGroup(_),
@@ -171,6 +172,7 @@ fn check_queries(golden: &mut Golden) {
         "query of a lower layer" => Query::Txn2pc(_),
     );
     add_messages(golden, &queries(), variants);
+
     golden.section("query results");
     let variants = simulator::variants!(QueryResult:
         "result page" => QueryResult::Page(..),
@@ -223,6 +225,7 @@ fn store_passes_state_machine_conformance_suite() {
     let harness = mid_migration();
     let shard = ShardId(0);
     let config = harness.master.latest().num;
+
     let mut script = commands();
     script.extend([
         commit(4),
@@ -232,6 +235,7 @@ fn store_passes_state_machine_conformance_suite() {
         from_shardkv(shardkv::Command::Migrator(MigratorCommand::Drop { shard, config })),
         from_shardkv(shardkv::Command::Migrator(MigratorCommand::FreeDropped { shard, config })),
     ]);
+
     let mut queries = queries();
     // The image of a backup is not in snapshots.
     queries.retain(|query| !matches!(query, Query::Backup(BackupQuery::Image(..))));
@@ -242,6 +246,7 @@ fn store_passes_state_machine_conformance_suite() {
         Query::Changes(ChangesQuery { range: KeyRange::default(), after, can_wait: false }),
         Query::Txn2pc(shardkv::Query::Chunk { shard, config, from }.into()),
     ]);
+
     for group in harness.groups.values() {
         conformance::state_machine(|| group.clone(), &script, &queries);
     }

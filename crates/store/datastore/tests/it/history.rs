@@ -12,7 +12,7 @@ use paxosrsm::StateMachine;
 use shardkv::{Gid, ShardId, transfer::TransferCursor};
 use txn2pc::Op;
 
-use crate::fixture::{Harness, decide, exec, prepare, put};
+use crate::fixture::{Harness, Verdict, decide, exec, prepare, put};
 
 fn start_watch(group: &mut Store, shards: &[u16]) {
     let response = group.apply(Command::StartWatch(shards.iter().copied().map(ShardId).collect()));
@@ -38,13 +38,15 @@ fn transaction_is_recorded_at_its_commit_and_an_abort_never() {
     let mut harness = Harness::new(2, &[1, 2]);
     let group = harness.group(1);
     start_watch(group, &[0]);
-    for (client, commit) in [(1, false), (2, true)] {
+
+    for (client, verdict) in [(1, Verdict::Abort), (2, Verdict::Commit)] {
         group.apply(prepare(client, &[("0a", Op::Append(b("x")))]));
         assert!(changes(group, &[(0, 0)]).is_idle());
         // A repeated decision adds no change.
-        group.apply(decide(client, commit));
-        group.apply(decide(client, commit));
+        group.apply(decide(client, verdict));
+        group.apply(decide(client, verdict));
     }
+
     let [(ShardId(0), change)] = &changes(group, &[(0, 0)]).changes[..] else {
         panic!("one change")
     };

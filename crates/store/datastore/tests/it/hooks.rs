@@ -36,10 +36,9 @@ thread_local! {
     static CALLS: RefCell<Vec<&'static str>> = RefCell::default();
 }
 
-/// Notes the call of a hook, and returns `result`.
-fn called<T>(hook: &'static str, result: T) -> T {
+/// Notes the call of a hook.
+fn note_call(hook: &'static str) {
     CALLS.with_borrow_mut(|calls| calls.push(hook));
-    result
 }
 
 /// Asserts that each of these hooks was called since the last assertion.
@@ -76,63 +75,78 @@ impl StateMachine for Spy {
     type Scheduler = SpyScheduler;
 
     fn apply(&mut self, command: Command) -> Response {
-        called("apply", self.0.apply(command))
+        note_call("apply");
+        self.0.apply(command)
     }
 
     fn query(&self, query: Query) -> QueryResult {
-        called("query", self.0.query(query))
+        note_call("query");
+        self.0.query(query)
     }
 
     fn validate_command(_: Caller, _: &Command) -> Result<(), InvalidRequest> {
-        called("validate_command", Ok(()))
+        note_call("validate_command");
+        Ok(())
     }
 
     fn validate_query(_: Caller, _: &Query) -> Result<(), InvalidRequest> {
-        called("validate_query", Ok(()))
+        note_call("validate_query");
+        Ok(())
     }
 
     fn cached_response(&self, _: &Command) -> Option<Response> {
-        called("cached_response", None)
+        note_call("cached_response");
+        None
     }
 
     fn allows_stale_read(_: &Query) -> bool {
-        called("allows_stale_read", false)
+        note_call("allows_stale_read");
+        false
     }
 
     fn needed_space(&self, _: &Command) -> Space {
-        called("needed_space", Space::None)
+        note_call("needed_space");
+        Space::None
     }
 
     fn growth_bytes(&self, _: &Command) -> usize {
-        called("growth_bytes", 0)
+        note_call("growth_bytes");
+        0
     }
 
     fn overhead(&self) -> Overhead {
-        called("overhead", Overhead::default())
+        note_call("overhead");
+        Overhead::default()
     }
 
     fn is_urgent(_: &Command) -> bool {
-        called("is_urgent", true)
+        note_call("is_urgent");
+        true
     }
 
     fn checksum(&self) -> Option<u64> {
-        called("checksum", Some(1))
+        note_call("checksum");
+        Some(1)
     }
 
     fn take_freed_bytes(&mut self) -> u64 {
-        called("take_freed_bytes", 2)
+        note_call("take_freed_bytes");
+        2
     }
 
     fn memory_bytes(&self) -> u64 {
-        called("memory_bytes", 3)
+        note_call("memory_bytes");
+        3
     }
 
     fn keeps_old_version(&self) -> bool {
-        called("keeps_old_version", true)
+        note_call("keeps_old_version");
+        true
     }
 
     fn shrink_command(&self, _: u64) -> Option<Command> {
-        called("shrink_command", Some(Command::Forget(Vec::new())))
+        note_call("shrink_command");
+        Some(Command::Forget(Vec::new()))
     }
 
     fn snapshot(&self) -> LazySnapshot {
@@ -163,10 +177,12 @@ impl Scheduler<Spy> for SpyScheduler {
             Event::Leading(false) => "Leading(false)",
             Event::Wake => "Wake",
         };
+        note_call(name);
+
         if now.local == ALARM && now.group.is_some() {
             out.push(Action::Notify(b("alarm")));
         }
-        called(name, event).proceed(out);
+        event.proceed(out);
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -195,7 +211,8 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     leader.call(None, Request::WallClock(Duration::from_secs(1)));
     leader.run_until(Time(2 * ALARM.0));
     assert_called(&["Leading(true)", "Wake"]);
-    let is_alarm = |output: &Output| matches!(output, Output::Notification(it) if it == "alarm");
+    let is_alarm =
+        |output: &Output| matches!(output, Output::Notification(text) if text == "alarm");
     assert!(leader.outputs.iter().any(is_alarm), "no step at the deadline had the group's time");
 
     let memory = MemoryUse { limit_bytes: 1, data_limit_bytes: 1, ..MemoryUse::default() };
@@ -233,7 +250,9 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
 #[test]
 fn store_reports_what_the_lower_layer_says_of_its_state() {
     let mut store = store();
-    assert_eq!((store.checksum(), store.take_freed_bytes(), store.memory_bytes()), (Some(1), 2, 3));
+    assert_eq!(store.checksum(), Some(1));
+    assert_eq!(store.take_freed_bytes(), 2);
+    assert_eq!(store.memory_bytes(), 3);
     assert!(store.keeps_old_version());
     assert!(Store::<Spy>::is_urgent(&Command::Forget(Vec::new()).into()));
     assert_eq!(store.shrink_command(0), Some(Command::Forget(Vec::new()).into()));

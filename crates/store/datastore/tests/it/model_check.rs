@@ -41,7 +41,10 @@ enum BackupAction {
     /// This round's request to the group is answered.
     Deliver(usize),
     /// A copy of `Pause` arrives, or the leader ends the backup.
-    Apply(usize, BackupCommand),
+    Apply {
+        group_index: usize,
+        command: BackupCommand,
+    },
 }
 
 #[derive(Clone)]
@@ -160,8 +163,11 @@ impl Model for BackupWorld {
             actions
                 .extend((!self.replies.contains_key(&gid)).then_some(BackupAction::Deliver(index)));
             if self.interruptions_left != Some(0) {
-                actions.push(BackupAction::Apply(index, BackupCommand::Pause(BACKUP, PAUSE_LIMIT)));
-                actions.push(BackupAction::Apply(index, BackupCommand::End(BACKUP)));
+                for command in
+                    [BackupCommand::Pause(BACKUP, PAUSE_LIMIT), BackupCommand::End(BACKUP)]
+                {
+                    actions.push(BackupAction::Apply { group_index: index, command });
+                }
             }
         }
         actions
@@ -175,11 +181,13 @@ impl Model for BackupWorld {
                 let index = ORDERED_KEYS.len() - self.writes_left;
                 let put = write(3, kvpaxos::Command::Put(b(ORDERED_KEYS[index]), b("")));
                 let response = Rc::make_mut(&mut next.world.groups[index]).apply(put);
-                next.writes_left -= usize::from(response != Response::Paused);
+                if response != Response::Paused {
+                    next.writes_left -= 1;
+                }
             }
-            BackupAction::Apply(index, command) => {
+            BackupAction::Apply { group_index, command } => {
                 next.interruptions_left = self.interruptions_left.map(|left| left - 1);
-                next.apply(*index, BackupRequest::Command(Command::Backup(command.clone())));
+                next.apply(*group_index, BackupRequest::Command(Command::Backup(command.clone())));
             }
             BackupAction::Deliver(index) => {
                 let mut requests = self.driver.as_ref().expect("a driver").requests();
@@ -187,17 +195,18 @@ impl Model for BackupWorld {
                 let (gid, request) = requests.swap_remove(*index);
                 let reply = next.apply(*index, request);
                 next.replies.insert(gid, reply);
-                if let Some(driver) = next.driver.take_if(|_| next.replies.len() == count) {
+                if next.replies.len() == count
+                    && let Some(driver) = next.driver.take()
+                {
                     next.end_round(driver);
                 }
             }
         }
+
         if next.driver.is_none() {
             for index in 0..2 {
-                next.apply(
-                    index,
-                    BackupRequest::Command(Command::Backup(BackupCommand::End(BACKUP))),
-                );
+                let end = Command::Backup(BackupCommand::End(BACKUP));
+                next.apply(index, BackupRequest::Command(end));
             }
             next.images = [0; 2];
         }

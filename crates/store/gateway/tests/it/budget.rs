@@ -37,6 +37,7 @@ async fn metric(http: &mut Http, suffix: &str) -> usize {
 async fn full_port_tells_a_client_why_and_answers_probes() {
     let cluster = Cluster::start().await;
     let served = gateway(&cluster, Users::everybody());
+
     let mut held = Vec::new();
     for n in 0..3 * LIMITS.connections {
         let mut redis = Redis::connect(served.redis).await;
@@ -45,7 +46,8 @@ async fn full_port_tells_a_client_why_and_answers_probes() {
         let pong = redis.call("ping").await;
         let page = http.call("GET /v1/kv/", "").await;
         if n < LIMITS.connections {
-            assert_eq!((&*pong, page.status), ("+PONG", 200));
+            assert_eq!(pong, "+PONG");
+            assert_eq!(page.status, 200);
         } else {
             let cause = "max number of clients reached: this port takes 8 ";
             assert_eq!(pong, "-ERR max number of clients reached");
@@ -53,6 +55,7 @@ async fn full_port_tells_a_client_why_and_answers_probes() {
         }
         held.push((redis, http));
     }
+
     held.remove(0);
     let retry = async { while Redis::connect(served.redis).await.call("ping").await != "+PONG" {} };
     within_timeout(retry).await;
@@ -85,6 +88,7 @@ async fn neither_anonymous_clients_nor_another_user_keep_a_user_out() {
         format!("auth {name} {}", save_user(&path, name, permissions))
     });
     let served = gateway(&cluster, Users::load(&path).unwrap());
+
     let connect = async |first: &str, count, expected| {
         let mut all = Vec::new();
         for _ in 0..count {
@@ -95,11 +99,14 @@ async fn neither_anonymous_clients_nor_another_user_keep_a_user_out() {
         }
         all
     };
+
     let full = "-ERR max number of clients reached";
     let mut anonymous = connect("ping", 20, "-NOAUTH").await;
     assert!(anonymous[0].reply().await.unwrap().starts_with(full));
+
     let mut of_greedy = connect(&greedy, 8, "+PONG").await;
     connect(&greedy, 1, full).await;
+
     let _of_other = connect(&other, 4, "+PONG").await;
     connect(&other, 1, full).await;
     assert_eq!(of_greedy[3].call("ping").await, "+PONG");
@@ -112,8 +119,10 @@ async fn connection_that_holds_the_most_is_closed_whatever_it_holds() {
     let value = "v".repeat(MAX_VALUE);
     cluster.client.put("big", value.clone()).await.unwrap();
     let part = &value[1..];
+
     let keys: Vec<_> = (0..1000).map(|n| format!("{n:01000}")).collect();
     let watch = keys.chunks(20).flat_map(|keys| encode(&[&["watch".into()], keys].concat()));
+
     for (protocol, input) in [
         ("redis", format!("*3\r\n$4\r\necho\r\n${MAX_VALUE}\r\n{value}").into_bytes()),
         ("redis", [encode(&["multi"]), encode(&["echo", &value])].concat()),
@@ -126,18 +135,23 @@ async fn connection_that_holds_the_most_is_closed_whatever_it_holds() {
         ("http", b"GET /v1/kv/big HTTP/1.1\r\n\r\n".repeat(100)),
     ] {
         let served = gateway(&cluster, Users::everybody());
+
         let mut large = Vec::new();
         let mut small = Redis::connect(served.redis).await;
         small.pipeline(&["multi", "strlen big", &format!("exists{}", " a".repeat(500))]).await;
         for _ in 0..6 {
             let addr = if protocol == "http" { served.http } else { served.redis };
-            large.push(Redis::connect(addr).await);
-            let _ = large.last_mut().unwrap().0.write_all(&input).await;
+            let mut connection = Redis::connect(addr).await;
+            // The gateway may close the connection before it has read all of the input.
+            let _ = connection.0.write_all(&input).await;
+            large.push(connection);
         }
+
         let mut http = Http::connect(served.http).await;
         let closed = format!(r#"{{protocol="{protocol}",cause="memory"}}"#);
         within_timeout(async { while metric(&mut http, &closed).await < 2 {} }).await;
         assert_eq!(small.call("exec").await, format!("*2 :{MAX_VALUE} :0"));
+
         drop(large);
         let used = "synod_connection_memory_bytes";
         within_timeout(async { while metric(&mut http, used).await > 0 {} }).await;

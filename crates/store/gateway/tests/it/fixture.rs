@@ -61,14 +61,19 @@ impl Cluster {
         let limit = net::raise_open_file_limit();
         assert!(limit >= MIN_OPEN_FILES, "`ulimit -Hn` is {limit}; raise it to {MIN_OPEN_FILES}");
         let _slot = CLUSTER_SLOTS.acquire().await.unwrap();
+
         let dir = TempDir::new_in(simulator::scratch_dir()).expect("a directory for the nodes");
         let mut nodes: Vec<Node> = Vec::new();
         for name in ["1", "2", "3"] {
-            let join = nodes.first().map(|first| first.addr().into()).into_iter().collect();
+            let join = match nodes.first() {
+                Some(first) => vec![first.addr().into()],
+                None => Vec::new(),
+            };
             let config =
                 Config { listen: "127.0.0.1:0".into(), join, ..Config::new(dir.path().join(name)) };
             nodes.push(Node::start(config).await.expect("the node starts"));
         }
+
         let addr = &*nodes[0].addr().to_owned();
         let settle = async {
             while !is_complete(addr).await {
@@ -81,6 +86,7 @@ impl Cluster {
                 panic!("a node in {} has stopped: {}", dir.path().display(), result.unwrap_err())
             }
         }
+
         let client = Client::connect(addr).await.unwrap().with_timeout(TIMEOUT);
         client.get("").await.unwrap();
         Self { nodes, client, dir, _slot }

@@ -52,14 +52,17 @@ async fn conditional_requests_compare_the_version() {
     let get = "GET /v1/kv/a";
     let put = "PUT /v1/kv/a";
     let delete = "DELETE /v1/kv/a";
+
     for header in ["If-Match: *", "If-Match: \"0\""] {
         http.call_with(put, header, "0").await.assert_error(412, "not applied");
     }
+
     let old = http.call_with(put, "If-None-Match: *", "1").await.header("etag").unwrap().to_owned();
     assert_eq!(http.call_with(put, "If-None-Match: *", "0").await.json(412)["key"], "a");
     let if_old = format!("If-Match: {old}");
     let unless_old = format!("If-None-Match: \"x\", {old}");
     assert_eq!(http.call_with(get, &unless_old, "").await.status, 304);
+
     let new = http.call_with(put, &if_old, "2").await.json(200)["version"].clone();
     for line in [get, put, delete] {
         http.call_with(line, &if_old, "").await.assert_error(412, "`a`");
@@ -67,6 +70,7 @@ async fn conditional_requests_compare_the_version() {
     http.call_with(put, &unless_old, "0").await.assert_error(400, "If-None-Match: *");
     http.call_with(put, "If-Match: W/\"1\"", "0").await.assert_error(400, "a version is");
     assert_eq!(http.call_with(get, &unless_old, "").await.body, b"2");
+
     let if_new = format!("If-Match: {}", new.as_str().unwrap());
     assert_eq!(http.call_with(delete, &if_new, "").await.json(200)["deleted"], true);
 }
@@ -111,15 +115,19 @@ async fn listing_pages_through_a_prefix_in_order() {
     for key in [&b"a"[..], b"p 1", b"p 2&", b"p \xfe", b"p \xff", b"p \xff\0", b"q"] {
         cluster.client.put(key, "v").await.unwrap();
     }
+
     let listed = pages(&mut http, "/v1/kv/?prefix=p+&limit=2").await;
     let binary = ["cCD+", "cCD/", "cCD/AA=="].map(|b64| json!({"b64": b64}));
     assert_eq!(keys(&listed), json!([["p 1", "p 2&"], binary[..2], binary[2..]]));
     assert_eq!(listed[2][0]["value"], "v");
+
     let listed = pages(&mut http, "/v1/kv?after=p%20%FF&keys_only=true&limit=1").await;
     assert_eq!(keys(&listed), json!([[binary[2]], ["q"]]));
     assert_eq!(listed[1][0].get("value"), None);
+
     assert_eq!(keys(&pages(&mut http, "/v1/kv/?prefix=q&after=a").await), json!([["q"]]));
     assert_eq!(keys(&pages(&mut http, "/v1/kv/?prefix=a&after=z").await), json!([[]]));
+
     // A page ends by size too, and zeros are not sent as six bytes each.
     for key in ["z1", "z2", "z3"] {
         cluster.client.put(key, vec![0; 100 << 10]).await.unwrap();
@@ -133,6 +141,7 @@ async fn listing_pages_through_a_prefix_in_order() {
 async fn transaction_applies_all_steps_or_none() {
     let (cluster, _served, mut http) = start().await;
     let version = cluster.client.put("a", "x").await.unwrap().0.to_string();
+
     let conditions = json!([
         {"key": "a", "version": version}, {"key": "a", "value": "x"},
         {"key": "a", "exists": true}, {"key": "b", "exists": false},
@@ -150,11 +159,13 @@ async fn transaction_applies_all_steps_or_none() {
     ]);
     let reply = http.txn(json!({"if": conditions, "then": steps})).await;
     assert_eq!(reply.json(200), json!({"committed": true, "results": results}));
+
     let put = json!({"put": "c", "value": "1"});
     for condition in conditions.as_array().unwrap() {
         let reply = http.txn(json!({"if": [condition], "then": [put]})).await;
         assert_eq!(reply.json(409)["key"], condition["key"]);
     }
+
     for step in [
         json!({"add": "n", "by": -1, "min": -2}),
         json!({"add": "n", "by": 1, "max": -2}),
@@ -162,6 +173,7 @@ async fn transaction_applies_all_steps_or_none() {
     ] {
         assert_eq!(http.txn(json!({"then": [put, step]})).await.json(409)["key"], step["add"]);
     }
+
     assert_eq!(cluster.client.get_many(["c", "n"]).await.unwrap(), [None, Some("-2".into())]);
 }
 
@@ -185,6 +197,7 @@ async fn malformed_requests_are_refused_with_their_cause() {
     ] {
         http.call(line, "").await.assert_error(status, cause);
     }
+
     let many = format!(r#"{{"then":[{}{{}}]}}"#, "{},".repeat(600_000));
     let long_field = format!(r#"{{"{}":1}}"#, "x".repeat(1 << 20));
     for (body, cause) in [
@@ -201,6 +214,7 @@ async fn malformed_requests_are_refused_with_their_cause() {
     ] {
         http.call("POST /v1/txn", body).await.assert_error(400, cause);
     }
+
     assert_eq!(cluster.client.get("a").await.unwrap(), None);
 }
 
@@ -210,6 +224,7 @@ async fn watch_resumes_at_another_gateway_without_a_gap_or_a_repeat() {
     let reply = http.call("GET /v1/watch?prefix=w", "").await;
     assert_eq!(reply.header("content-type"), Some("text/event-stream"));
     let beginning = format!("Last-Event-ID: {}", http.event().await.unwrap().id);
+
     cluster.client.put("other", "0").await.unwrap();
     let version = cluster.client.put("w", "1\n").await.unwrap().0.to_string();
     cluster.client.append("w", "2").await.unwrap();
@@ -220,6 +235,7 @@ async fn watch_resumes_at_another_gateway_without_a_gap_or_a_repeat() {
         first.data,
         json!({"change": "put", "key": "w", "value": "1\n", "version": version})
     );
+
     let other = cluster.gateway(Users::everybody());
     let after_first = format!("Last-Event-ID: {}", first.id);
     let all = ["put", "append", "delete"];

@@ -59,13 +59,15 @@ async fn database_0_is_the_store_and_the_others_are_apart() {
     )
     .await;
     assert_eq!(cluster.client.get("a").await.unwrap().unwrap(), "zero");
+
     assert_eq!(redis.call("flushdb").await, "+OK");
     let all = async || {
         cluster.client.list(KeyRange::prefix("")).await.unwrap().into_keys().collect::<Vec<_>>()
     };
     assert_eq!(all().await, [Bytes::from_static(b"\xFFd\x0Fa")]);
+
     assert_eq!(redis.call("flushall").await, "+OK");
-    assert_eq!(all().await, [""; 0]);
+    assert_eq!(all().await, Vec::<Bytes>::new());
 }
 
 #[tokio::test]
@@ -93,6 +95,7 @@ async fn deadline_follows_its_value_and_deletes_it() {
         get b => $5.3",
     )
     .await;
+
     let mut watch = cluster.client.watch(KeyRange::single("b"), None).await.unwrap();
     assert_eq!(redis.call("pexpire b 20").await, ":1");
     while cluster.client.get("b").await.unwrap().is_some() {
@@ -126,6 +129,7 @@ async fn pipeline_has_the_replies_of_its_commands_one_by_one() {
 async fn exec_fails_after_any_change_of_a_watched_key() {
     let (_cluster, served, mut redis) = start().await;
     let mut other = Redis::connect(served.redis).await;
+
     for (change, exec) in [
         (&["set w 1", "del w"][..], "*-1"),
         (&["set w 1"], "*-1"),
@@ -138,15 +142,13 @@ async fn exec_fails_after_any_change_of_a_watched_key() {
             if change.contains(&"del w") {
                 other.call("del w").await;
             }
+
             assert_eq!(redis.call("watch w").await, "+OK");
             other.pipeline(change).await;
             let replies =
                 redis.pipeline(&["multi", "select 1", write, "exec", "exists x", "select 0"]).await;
-            assert_eq!(
-                replies[3..5],
-                [exec, if exec == "*-1" { ":0" } else { ":1" }],
-                "{change:?}"
-            );
+            let exists = if exec == "*-1" { ":0" } else { ":1" };
+            assert_eq!(replies[3..5], [exec, exists], "{change:?}");
         }
     }
 }
@@ -212,6 +214,7 @@ async fn scan_finds_every_key_also_with_the_cursor_of_another_gateway() {
             "select 0",
         ])
         .await;
+
     let elsewhere = cluster.gateway(Users::everybody());
     let first = Redis::connect(elsewhere.redis).await.call("scan 0").await;
     let mut cursor = first.split(' ').nth(1).unwrap()[1..].to_owned();
@@ -224,6 +227,7 @@ async fn scan_finds_every_key_also_with_the_cursor_of_another_gateway() {
         cursor = strings.next().unwrap();
         found.extend(strings);
     }
+
     assert_eq!(found, keys);
     assert_eq!(redis.call("dbsize").await, ":501");
 }

@@ -68,6 +68,7 @@ impl Redis {
             let mut line = String::new();
             self.0.read_line(&mut line).await?;
             let line = line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+
             let mut item = line.to_owned();
             match (&line[..1], line[1..].parse::<usize>()) {
                 ("*" | "~", Ok(count)) => missing += count,
@@ -78,10 +79,13 @@ impl Redis {
                     let text = bytes.strip_suffix(b"\r\n").expect("a string ends its line");
                     item = format!("{kind}{}", text.escape_ascii()).replace(' ', "\\x20");
                     // The string `-1` must not look like nil.
-                    item = if item == "$-1" { "$\\x2d1".into() } else { item };
+                    if item == "$-1" {
+                        item = "$\\x2d1".into();
+                    }
                 }
                 _ => {}
             }
+
             items.push(item);
             missing -= 1;
         }

@@ -24,6 +24,7 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
         [&one_group, &sharded, &locks, &pair].map(|store| store.addr(NODES[0]));
     let shard = sharded.addr(NodeId(11));
     let view = pair.addr(viewservice::SERVICE_NODE);
+
     for addr in [kv, master, view] {
         assert_ok(&run(&format!("put k {addr} --addr {addr}")));
         assert_eq!(assert_ok(&run(&format!("get k --addr {addr}"))), addr.as_str());
@@ -32,6 +33,7 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
         assert_ok(&run(&format!("{line} --addr {lock}")));
     }
     assert_bench_ok(&format!("txn --clients 2 --keys 10 --addr {master}"), run);
+
     for (line, addr, cause) in [
         ("get k", lock, "this is a lock service"),
         ("get k", shard, "this is a shard node: give the shardmaster's address"),

@@ -76,14 +76,18 @@ fn fencing_tokens_rise_across_restores() {
         new.run_ok(&format!("restore {:?}", old.dir.path().join(name)));
         new
     };
+
     let mut tokens = vec![job(&old), job(&old)];
     old.run_ok("backup first");
-    tokens.extend([job(&old), job(&restored("first"))]);
+    tokens.push(job(&old));
+    tokens.push(job(&restored("first")));
     let again = restored("first");
     tokens.push(job(&again));
     again.run_ok(&format!("backup {:?}", old.dir.path().join("second")));
     tokens.push(job(&restored("second")));
-    assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[5] < 1 << 53, "{tokens:?}");
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+    assert!(tokens[5] < 1 << 53, "{tokens:?}");
+
     // The clock alone would raise the tokens, so the file must show that it has the highest one.
     let file = fs::File::open(old.dir.path().join("second")).unwrap();
     let (_, header) = cluster::backup::Reader::open(file).unwrap();
@@ -171,6 +175,7 @@ fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
     fill(&store);
     let intact = store.run("backup -").stdout;
     let end = intact.len();
+
     let flipped = |offset: usize| {
         let mut bytes = intact.clone();
         bytes[offset] ^= 4;
@@ -188,13 +193,14 @@ fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
         (flipped(0), EXIT_ENVIRONMENT, "is not a backup"),
         (b"k\tv\n".to_vec(), EXIT_ENVIRONMENT, "is not a backup"),
     ];
+
     let new = TestCluster::one_node();
     let version: u64 = new.run_ok("put k v").parse().unwrap();
     for (bytes, exit, message) in cut.into_iter().chain(damaged).chain(others) {
         fs::write(new.dir.path().join("bad"), &bytes).unwrap();
         assert_fails(&new.run("restore bad --force"), exit, message);
-        let exit = if exit == EXIT_STORAGE { EXIT_CHECK_FAILED } else { exit };
-        assert_fails(&new.run_with_stdin("check backup -", bytes), exit, message);
+        let check_exit = if exit == EXIT_STORAGE { EXIT_CHECK_FAILED } else { exit };
+        assert_fails(&new.run_with_stdin("check backup -", bytes), check_exit, message);
     }
     assert_eq!(new.run_ok("put k v"), (version + 1).to_string());
 }

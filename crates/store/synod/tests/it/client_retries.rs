@@ -54,6 +54,7 @@ impl Store {
             }
         };
         let store = Self { kind, cluster, network, faults };
+
         // This also shows that every client accepts the longest timeout.
         let mut client = store.client("first", Duration::MAX).await;
         client.write("first", Bytes::new()).await.unwrap();
@@ -76,6 +77,7 @@ impl Store {
             let connections = txn2pc::Connections::new(network(), addrs(), 0);
             txn2pc::Client::new(connections, seed).with_timeout(timeout)
         };
+
         match self.kind {
             Kind::Kv => {
                 let mut client =
@@ -163,20 +165,27 @@ async fn not_applied_is_true_whenever_the_time_ends() {
             let mut client = store.client(&name, timeout).await;
             store.faults.delay(&name, SERVERS, latency);
             store.faults.delay(SERVERS, &name, latency);
+
             let (result, ()) = tokio::join!(client.write(&name, Bytes::new()), async {
                 // A transaction would otherwise learn its outcome shortly after the timeout.
                 sleep(timeout).await;
                 store.faults.cut(SERVERS, &name);
             });
-            (name, result.map_or_else(|error| error.exit, |()| Exit::Ok), client)
+            let exit = match result {
+                Ok(()) => Exit::Ok,
+                Err(error) => error.exit,
+            };
+            (name, exit, client)
         };
         let outcomes = join_all((0..96).map(&write)).await;
+
         store.faults.clear();
         sleep(SECOND).await;
         let mut observer = store.client("observer", Duration::MAX).await;
         for (name, exit, _) in outcomes.iter().filter(|(_, exit, _)| *exit != Exit::Unknown) {
             assert_eq!(observer.finds(name).await, *exit == Exit::Ok, "{kind:?} {name}: {exit:?}");
         }
+
         for expected in [Exit::Ok, Exit::Unknown, Exit::Environment] {
             assert!(
                 outcomes.iter().any(|(_, exit, _)| *exit == expected),

@@ -132,18 +132,22 @@ fn default_log_reports_leaders_peers_and_refusals_with_timestamps() {
     };
     let addr = store.addr(NODES[2]).clone();
     let connected = format!("connected to {addr}");
+
     TcpStream::connect(addr.as_str()).unwrap().write_all(b"GET / HTTP/1.1\r\n").unwrap();
     store.run_ok("put k v");
     for message in ["became the leader", "follows n", "refused a connection"] {
         wait_until(message, || count(&store, message) > 0);
     }
+
     // Followers do not call each other. Kill node 2, so that nodes 1 and 3 must connect.
     store.kill(NODES[1]).unwrap();
     wait_until("node 1 is connected", || store.log(NODES[0]).contains(&connected));
+
     store.kill(NODES[2]).unwrap();
     for message in [format!("lost the connection to {addr}"), format!("cannot connect to {addr}")] {
         wait_until(&message, || count(&store, &message) > 0);
     }
+
     let before = count(&store, &connected);
     store.start(NODES[2]).unwrap();
     wait_until("the peer is regained", || count(&store, &connected) > before);

@@ -42,29 +42,35 @@ async fn take_backups(cluster: &mut ProcessCluster, dir: &Path) {
     let Connections::Shard(store) = cluster.connections.clone() else { panic!("a sharded store") };
     let mut master = cluster::master_client(store.shardkv());
     let mut rng = Rng::new(cluster.seed);
+
     for number in 0..BACKUPS {
         let map = cluster::shard_map(store.shardkv()).await.unwrap();
-        let mut last = None;
+        let mut last_config = None;
         let groups: Vec<_> = map.groups.keys().copied().collect();
         let first = rng.below(ACCOUNTS - MOVES_PER_BACKUP as u64);
         for account in (first..).take(MOVES_PER_BACKUP) {
             let shard = map.shard_of(format!("{{branch/{account}}}").as_bytes());
             let other = groups.iter().find(|gid| **gid != map.owner(shard)).unwrap();
-            last = master.move_shard(shard, *other).await.ok().or(last);
+            if let Ok(config) = master.move_shard(shard, *other).await {
+                last_config = Some(config);
+            }
         }
+
         let mut backup =
             command(&format!("backup {number} --addr {}", cluster.nodes.client_addr()));
         backup.current_dir(dir);
         let backup = spawn_blocking(move || backup.output());
-        let killed = match number % 2 {
-            0 => None,
-            _ => Some(cluster.kill_leader(groups[number / 2 % 2]).await.unwrap()),
+        let killed = if number % 2 == 1 {
+            Some(cluster.kill_leader(groups[number / 2 % 2]).await.unwrap())
+        } else {
+            None
         };
         assert_ok(&backup.await.unwrap().unwrap());
+
         if let Some(killed) = killed {
             cluster.restart(&[killed]).await.unwrap();
         }
-        cluster::wait_until_installed(store.shardkv(), last.expect("a move")).await.unwrap();
+        cluster::wait_until_installed(store.shardkv(), last_config.expect("a move")).await.unwrap();
     }
 }
 

@@ -82,12 +82,13 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
     let ops = printed
         .rsplit_once("pass: ")
         .and_then(|(_, summary)| summary.split(' ').next()?.parse().ok());
-    assert!(ops >= Some(2 * MIN_OPS_PER_CLIENT), "{printed}");
-    let text = fs::read_to_string(Path::new("../../..").join(page));
-    let text = text.expect("the page exists");
+    assert!(ops.is_some_and(|ops: u64| ops >= 2 * MIN_OPS_PER_CLIENT), "{printed}");
+
+    let text = fs::read_to_string(Path::new("../../..").join(page)).expect("the page exists");
     let (_, rest) = text.split_once(&format!("<!-- session: {session} -->")).expect("a session");
     // Take the code block without its language tag and its command line.
     let documented = rest.split("```").nth(1).and_then(|block| block.splitn(3, '\n').nth(2));
+
     let stable_words = |text: &str| -> Vec<String> {
         let is_stable = |word: &&str| !word.contains(|c: char| c == '/' || c.is_ascii_digit());
         text.split_whitespace().filter(is_stable).map(str::to_owned).collect()
@@ -149,13 +150,16 @@ fn demo_opens_shell_after_verdict() {
     else {
         return;
     };
+
     for text in ["killed node", "restarted", "cut off", "took over", "never unavailable", "synod> "]
     {
         demo.wait_for_output(text);
     }
+
     demo.send_input("put key left\rappend key right\rget key\r");
     demo.wait_for_output("leftright");
     demo.wait_for_output("synod> ");
+
     demo.send_input("quit\r");
     let (exit, output) = demo.wait_for_exit();
     assert_eq!(exit, 0, "{output}");
@@ -173,24 +177,40 @@ fn timing_shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
     else {
         return;
     };
+
     // Each step has its own time limit.
-    let steps = ["run on nodes", "for good", "replaced", "formed group 2", "moved to", "restarted"];
-    for text in steps.into_iter().chain(["took over", "synod> "]) {
+    for text in [
+        "run on nodes",
+        "for good",
+        "replaced",
+        "formed group 2",
+        "moved to",
+        "restarted",
+        "took over",
+        "synod> ",
+    ] {
         demo.wait_for_output(text);
     }
+
     let output = demo.output();
     let url = output.split_once("http://").and_then(|(_, rest)| rest.split_once('/'));
     let (console, _) = url.expect("an address");
     wait_until("the console has outlasted the faults", || {
         get(console, "/v1/status").body.contains("healthy: 6 of 6")
     });
-    let moves = [2, 1].map(|gid| format!("shard move --shard 0 --group {gid} --wait"));
-    for line in moves.iter().map(String::as_str).chain(["node remove 5", "node list"]) {
+
+    for line in [
+        "shard move --shard 0 --group 2 --wait",
+        "shard move --shard 0 --group 1 --wait",
+        "node remove 5",
+        "node list",
+    ] {
         demo.send_input(&format!("{line}\r"));
         demo.wait_for_output(line);
         demo.wait_for_output("\n");
         demo.wait_for_output("synod> ");
     }
+
     demo.send_input("quit\r");
     let (exit, output) = demo.wait_for_exit();
     assert!(exit == 0 && !output.contains("error") && output.contains("spare"), "{output}");
@@ -207,6 +227,7 @@ fn bank_workload_survives_kills_and_shard_moves() {
     for check in ["one_owner", "conserved", "serializable", "settled"] {
         assert_eq!(report["checks"][check], "pass", "{report}");
     }
+
     for (name, short_minimum, soak_minimum) in [
         // Six of the kills hit the new groups.
         ("kills", 7, 16),
@@ -217,8 +238,9 @@ fn bank_workload_survives_kills_and_shard_moves() {
         ("audits", 11, 11),
     ] {
         let minimum = if simulator::is_soak() { soak_minimum } else { short_minimum };
-        assert!(report[name].as_u64() >= Some(minimum), "{name}: {report}");
+        assert!(report[name].as_u64().is_some_and(|count| count >= minimum), "{name}: {report}");
     }
+
     // After 32 list transactions, list 8 replaces list 0, so that no list grows long.
     let history = fs::read_to_string(dir.path().join("history")).expect("a history");
     let list_txns: Vec<_> = history.lines().filter(|line| line.contains("ledger/")).collect();
@@ -341,6 +363,7 @@ async fn unrecorded_write_fails_checks() {
         Processes::new(dir.path(), REPLICAS).expect("ports").with_program(Path::new(synod_path()));
     cluster::start(&mut nodes, 1, None).await.expect("a store");
     let connections = cluster::connect(&nodes, SEED);
+
     let recorder = Recorder::new();
     let clients = 4;
     let load = async {
@@ -351,6 +374,7 @@ async fn unrecorded_write_fails_checks() {
         workload.stop().await
     };
     tokio::task::LocalSet::new().run_until(load).await;
+
     let mut unrecorded = Client::new(&connections.clone().into(), SEED + 1, cluster::TIMEOUT);
     for (key, expected_failures) in
         [("unused", ""), ("shared/07", "linearizable"), ("client/002/0", "linearizable durable")]

@@ -35,10 +35,13 @@ fn start_flags(file: &str) -> String {
 #[test]
 fn each_command_line_starts_a_node_that_stops_on_sigterm() {
     for file in FILES {
-        let flags = start_flags(file);
+        let mut flags = start_flags(file);
         assert!(flags.contains("--listen=0.0.0.0:7001") && flags.contains("--data="), "{file}");
-        let flags = REPLACEMENTS.iter().fold(flags, |flags, (from, to)| flags.replace(from, to));
+        for (from, to) in REPLACEMENTS {
+            flags = flags.replace(from, to);
+        }
         assert!(flags.contains("--certs=certs") && flags.contains("--users=certs/"), "{file}");
+
         let dir = tempdir();
         for line in [
             "cert create-ca --certs certs",
@@ -47,6 +50,7 @@ fn each_command_line_starts_a_node_that_stops_on_sigterm() {
         ] {
             assert_ok(&command(line).current_dir(&dir).output().unwrap());
         }
+
         let mut node =
             BackgroundProcess::start(command(&format!("start {flags}")).current_dir(&dir));
         node.wait_for_output("is listening on");

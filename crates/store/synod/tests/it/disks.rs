@@ -152,15 +152,17 @@ fn hung_disk_does_not_count_as_healthy() {
 
 #[test]
 fn pair_that_lost_its_view_service_is_exported_to_new_store() {
-    let [mut old, store] =
-        [(); 2].map(|()| TestCluster::launch(Topology::PrimaryBackup { durable: true }));
+    let mut old = TestCluster::launch(Topology::PrimaryBackup { durable: true });
+    let store = TestCluster::launch(Topology::PrimaryBackup { durable: true });
     old.run_ok("put k v");
+
     let service = viewservice::SERVICE_NODE;
     old.kill(service).unwrap();
     fs::remove_dir_all(old.data_dir(service)).unwrap();
     old.start(service).unwrap();
     old.wait_for_exit(service);
     assert!(old.log(service).contains("synod wal export"), "{}", old.log(service));
+
     for node in NODES {
         old.kill(node).unwrap();
     }
@@ -171,6 +173,7 @@ fn pair_that_lost_its_view_service_is_exported_to_new_store() {
         Some((number.parse::<u64>().ok()?, members.split_once('#')?.0))
     });
     let (_, primary) = views.max().expect("the servers print their views");
+
     let copy = old.run_ok(&format!("wal export node-{primary}"));
     assert_ok(&store.run_with_stdin("load - --format json", copy));
     assert_eq!(store.run_ok("get k"), "v");

@@ -65,6 +65,7 @@ fn mistaken_restart_of_a_cluster_node_changes_no_file() {
     let dir = store.data_dir(node);
     let own = store.addr(node);
     let busy = store.addr(other);
+
     let before = checksums(&dir);
     for (flags, exit, message) in [
         (format!("--listen {busy}"), EXIT_ENVIRONMENT, "cannot listen"),
@@ -77,12 +78,14 @@ fn mistaken_restart_of_a_cluster_node_changes_no_file() {
         assert_fails(&store.run(&format!("start --data {dir:?} {flags}")), exit, message);
         assert_eq!(checksums(&dir), before, "{flags}");
     }
+
     assert_fails(
         &store.run(&format!("start --data new --listen {busy}")),
         EXIT_ENVIRONMENT,
         "cannot listen",
     );
     assert!(!store.dir.path().join("new").exists());
+
     store.start(node).unwrap();
     store.kill(other).unwrap();
     store.run_ok("put k w");
@@ -138,7 +141,9 @@ fn error_names_what_is_wrong_with_the_directory() {
     let host = TestCluster::unstarted(Topology::Kv);
     let path = |name| host.dir.path().join(name);
     fs::write(path("file"), "text").unwrap();
-    symlink("unmounted", path("link")).and_then(|()| symlink("loop", path("loop"))).unwrap();
+    symlink("unmounted", path("link")).unwrap();
+    symlink("loop", path("loop")).unwrap();
+
     for line in [
         "serve kvpaxos --id 1 --data",
         "serve kvpaxos --id 1 --bootstrap --data",
@@ -154,6 +159,7 @@ fn error_names_what_is_wrong_with_the_directory() {
             assert_fails(&host.run(&format!("{line} {dir}")), EXIT_ENVIRONMENT, cause);
         }
     }
+
     assert_fails(
         &host.run("serve kvpaxos --id 1 --data absent/node"),
         EXIT_ENVIRONMENT,

@@ -23,17 +23,18 @@ fn second_start_is_refused_after_a_search_for_stale_lock_files() {
     {
         let mut store = TestCluster::launch(topology);
         store.run_ok("put k v");
+
         for node in NODES {
             let dir = store.data_dir(node);
-            let is_lock =
-                |path: &PathBuf| path.file_name().unwrap().to_string_lossy().contains("lock");
-            for file in paths_below(&dir).into_iter().filter(|path| path.is_file() && is_lock(path))
-            {
-                fs::remove_file(file).unwrap();
+            for path in paths_below(&dir) {
+                if path.is_file() && path.file_name().unwrap().to_string_lossy().contains("lock") {
+                    fs::remove_file(path).unwrap();
+                }
             }
             let second = store.run(&format!("{line} --data {dir:?}"));
             assert_fails(&second, EXIT_ENVIRONMENT, "in use by another process");
         }
+
         store.run_ok("append k w");
         for node in NODES {
             store.kill(node).unwrap();

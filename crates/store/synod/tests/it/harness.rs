@@ -229,6 +229,7 @@ impl TestCluster {
             std::thread::scope(|scope| scope.spawn(start).join()).unwrap().unwrap();
             return self;
         }
+
         self.start_all().unwrap();
         let nodes = self.running();
         wait_until("the nodes listen and know their cluster", || {

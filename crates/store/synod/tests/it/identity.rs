@@ -94,10 +94,12 @@ fn older_copy_is_stopped_after_a_restart_of_all_nodes() {
     let mut store = TestCluster::store();
     let [_, n2, _] = NODES;
     store.run_ok("put x 0");
+
     store.kill(n2).unwrap();
     copy_disk(&store, n2);
     store.start(n2).unwrap();
     store.wait_for_status("healthy: 3 of 3 nodes up");
+
     // Nodes log the votes that they know of once a second.
     let mut shell = BackgroundProcess::start(&mut store.command("shell -o table"));
     let started = Instant::now();
@@ -105,6 +107,7 @@ fn older_copy_is_stopped_after_a_restart_of_all_nodes() {
         shell.send_input("put x 1\n");
         shell.wait_for_output("ok, version");
     }
+
     for node in NODES {
         store.kill(node).unwrap();
     }
@@ -185,10 +188,12 @@ fn node_of_another_cluster_is_refused() {
         store.kill(NODES[2]).unwrap();
         store
     });
+
     let mixed = format!("1={},2={}", staging.addr(NODES[0]), production.addr(NODES[1]));
     wait_until("a client notices both clusters", || {
         stderr(&staging.run(&format!("get bank --addr {mixed}"))).contains("of only one")
     });
+
     // Plant a snapshot of staging in a node of production, as that node's newest snapshot.
     for file in fs::read_dir(staging.data_dir(NODES[2])).unwrap().flatten() {
         if file.file_name().to_string_lossy().starts_with("snap-") {
@@ -196,10 +201,12 @@ fn node_of_another_cluster_is_refused() {
             fs::copy(file.path(), production.data_dir(NODES[2]).join(name)).unwrap();
         }
     }
+
     // Start a node of staging with the peer addresses of production.
     let line = format!("serve kvpaxos --id 3 --data {:?}", staging.data_dir(NODES[2]));
     let (exit, log) = BackgroundProcess::start(&mut production.command(&line)).wait_for_exit();
     assert!(exit == EXIT_ENVIRONMENT && log.contains("another cluster or group"), "{log}");
+
     for (store, name) in [(&mut staging, "staging"), (&mut production, "production")] {
         store.start(NODES[2]).unwrap();
         store.kill(NODES[0]).unwrap();
@@ -217,12 +224,14 @@ fn directory_pins_id_service_and_voters_but_not_addresses() {
     for node in &NODES {
         store.kill(*node).unwrap();
     }
+
     for (line, message) in [
         ("serve kvpaxos --id 2", "belongs to node n1"),
         ("serve shardmaster --id 1", "belongs to `synod serve kvpaxos`"),
     ] {
         assert_fails(&store.run(&format!("{line} --data node-1")), EXIT_ENVIRONMENT, message);
     }
+
     // `--peers` does not change the voters, so the node forms no majority of its own.
     let alone = format!("1={}", store.addr(NODES[0]));
     let mut node = BackgroundProcess::start(&mut command(&format!(
@@ -232,6 +241,7 @@ fn directory_pins_id_service_and_voters_but_not_addresses() {
     node.wait_for_output("(voters n1 n2 n3)");
     assert_ne!(exit_code(&store.run(&format!("get k --timeout 300ms --addr {alone}"))), 0);
     drop(node);
+
     store.peers = free_addresses(1..=3).unwrap();
     store.start_all().unwrap();
     store.wait_for_status("3 of 3 nodes up");

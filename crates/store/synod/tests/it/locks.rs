@@ -48,12 +48,14 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
     assert_eq!(service.run_ok("lock with k -- printenv SYNOD_LOCK_NAME SYNOD_LOCK_TOKEN"), "k\n1");
     let report = json!({"name": "k", "exit": 0, "held_throughout": true});
     assert_eq!(json_lines(&service.run_ok("lock with k -o json -- true"))[0], report);
+
     assert_eq!(exit_code(&service.run("lock with k -- sh -c 'exit 7'")), 7);
     assert_eq!(exit_code(&service.run_with_closed_stdout("lock with k -o json -- false", "")), 1);
     assert_eq!(
         exit_code(&service.run("lock with k --lock-delay 1h -- sh -c 'kill -9 $$'")),
         128 + 9
     );
+
     assert_fails(&service.run("lock with k -- /no/such/program"), EXIT_ENVIRONMENT, "cannot run");
     assert_fails(&service.run("lock with '' -- true"), EXIT_REFUSED, "1 to 1024 bytes");
     assert_fails(&service.run("lock with k --lease 2h -- true"), EXIT_REFUSED, "up to one hour");
@@ -65,6 +67,7 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
         EXIT_ENVIRONMENT,
         "cannot reach 127.0.0.1:1",
     );
+
     assert_eq!(
         service.run_ok("lock list -o table"),
         "locks: 0, waiting requests: 0, policy: detect"
@@ -76,8 +79,10 @@ fn waiter_is_listed_until_timeout_or_signal() {
     if lacks_gnu_env() {
         return;
     }
+
     let service = TestCluster::launch(Topology::Locks);
     let holder = start_holder(&service, "k");
+
     assert_fails(
         &service.run("lock with k --wait 0s -- true"),
         EXIT_REFUSED,
@@ -88,16 +93,20 @@ fn waiter_is_listed_until_timeout_or_signal() {
         EXIT_REFUSED,
         "timed out waiting for the lock",
     );
+
     for (stop, exit) in [(Signal::TERM, 143), (Signal::INT, 130), (Signal::ALARM, 142)] {
         let waiter = start_waiter(&service);
         let lock = &json_lines(&service.run_ok("lock list -o json"))[0];
         assert_eq!(lock["waiting"][0]["blocked_by"], json!([lock["holders"][0]["session"]]));
         signal(waiter.child.id(), stop);
-        assert_eq!(waiter.wait_for_exit().0, exit);
+        let (waiter_exit, _) = waiter.wait_for_exit();
+        assert_eq!(waiter_exit, exit);
         assert!(service.run_ok("lock list").ends_with("holds\tX\t1\t-"));
     }
+
     let waiter = start_waiter(&service);
-    assert_eq!((finish_holder(holder, 0).0, waiter.wait_for_exit().0), (0, 0));
+    assert_eq!(finish_holder(holder, 0).0, 0);
+    assert_eq!(waiter.wait_for_exit().0, 0);
 }
 
 #[test]
@@ -145,6 +154,7 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
     let is_done = &Cell::new(false);
     let latest_tokens = &[const { Cell::new(None) }; 8];
     let connections = &connections;
+
     let client = |seed: u64| async move {
         let session =
             Session::open(connections.clone(), LockerOptions::session(TIMEOUT), TIMEOUT, seed);
@@ -161,6 +171,7 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
             session.release(name[..].into(), token).await.expect("the lock was held throughout");
         }
     };
+
     let faults = async {
         let all = service.running();
         // The last round kills no node: it only checks that locks are granted again.
@@ -178,6 +189,7 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
         }
         is_done.set(true);
     };
+
     tokio::join!(join_all((0..64).map(client)), faults);
     assert_eq!(finish_holder(holder, 0).0, 0);
 }

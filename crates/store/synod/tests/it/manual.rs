@@ -120,11 +120,13 @@ impl Manual {
         let (_, rest) = PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
         let block: String = rest.split_once("```").unwrap().0.lines().map(on_machine).collect();
         let block = self.with_free_addresses(&block);
+
         let bin = Path::new(synod_path()).parent().unwrap();
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
         let mut bash = self.in_session(program("bash"));
         bash.args(["-c", &format!("{PROLOGUE}{block}{EPILOGUE}"), synod_path()]).env("PATH", path);
         let mut shell = BackgroundProcess::start(&mut bash);
+
         // A node that fails would let the session's next command wait for its timeout.
         wait_until("the session has ended", || {
             let log = self.read("nodes.log");
@@ -138,6 +140,7 @@ impl Manual {
         let output = shell.output();
         self.shells.push(shell);
         assert!(output.contains("session ended with 0"), "{output}{}", self.read("nodes.log"));
+
         self.variables = self.read("variables");
         let known = self.nodes.len();
         let has_started = || self.read("nodes").lines().count() == known + new_nodes;

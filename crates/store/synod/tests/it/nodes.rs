@@ -26,10 +26,10 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
     let addr = taken.local_addr().unwrap().to_string();
     let host = TestCluster::unstarted(Topology::Kv);
     let unrelated_file = host.dir.path().join("foreign/notes");
-    fs::create_dir(unrelated_file.parent().unwrap())
-        .and_then(|()| fs::write(&unrelated_file, "text"))
-        .unwrap();
+    fs::create_dir(unrelated_file.parent().unwrap()).unwrap();
+    fs::write(&unrelated_file, "text").unwrap();
     host.create_node(NODES[1]);
+
     for (role, flags) in [
         ("kvpaxos", "--id 1 --peers 1="),
         ("shardmaster", "--id 1 --peers 1="),
@@ -43,6 +43,7 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
         assert_fails(&start("foreign"), EXIT_ENVIRONMENT, "foreign");
         assert_fails(&start("node-2"), EXIT_ENVIRONMENT, "belongs");
         assert_fails(&start(&format!("{role} --bootstrap")), EXIT_ENVIRONMENT, &addr);
+
         let line = format!("serve {role} {flags}{} --data {role} --bootstrap", host.addr(NODES[0]));
         BackgroundProcess::start(&mut host.command(&line)).wait_for_output("is listening on");
         assert_fails(
@@ -51,6 +52,7 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
             "already holds a node",
         );
     }
+
     assert_eq!(fs::read(unrelated_file).unwrap(), b"text");
     assert_fails(
         &host.run("serve shardmaster --id 1 --data kvpaxos"),
@@ -64,9 +66,11 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
             "belongs",
         );
     }
+
     // Corrupt the identity: overwrite every file except the large log segments.
     for file in fs::read_dir(host.dir.path().join("node-2")).unwrap().flatten() {
-        if let length @ ..100_000 = file.metadata().unwrap().len() {
+        let length = file.metadata().unwrap().len();
+        if length < 100_000 {
             fs::write(file.path(), vec![0x55; length as usize]).unwrap();
         }
     }
@@ -84,29 +88,33 @@ fn flags_override_environment_which_overrides_config_file() {
         command
     };
     let with_file = |line: &str| command(&format!("{line} --config {file:?}"));
+
     // The second start uses another address, which a replica may do.
     for (addr, bootstrap) in host.peers.0.values().zip([true, false]) {
-        let node = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}\naddr = '{addr}'");
-        fs::write(&file, format!("{node}\ngroups = [1]\npeers.1 = '{addr}'")).unwrap();
+        let settings = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}\naddr = '{addr}'");
+        fs::write(&file, format!("{settings}\ngroups = [1]\npeers.1 = '{addr}'")).unwrap();
         let node = BackgroundProcess::start(&mut with_file("serve kvpaxos"));
         assert_ok(&with_file("append k v").output().unwrap());
+
         let get = |line: &str| with_file(line).env("SYNOD_ADDR", "127.0.0.1:1").output().unwrap();
         assert_fails(&get("get k --timeout 50ms"), EXIT_ENVIRONMENT, "127.0.0.1:1");
-        assert_eq!(
-            assert_ok(&get(&format!("get k --addr {addr}"))),
-            if bootstrap { "v" } else { "vv" }
-        );
+        let expected = if bootstrap { "v" } else { "vv" };
+        assert_eq!(assert_ok(&get(&format!("get k --addr {addr}"))), expected);
+
         assert_ok(&command("get -- k").env("SYNOD_CONFIG", &file).output().unwrap());
         let cas = |line| command(line).env("SYNOD_CONFIG", &file).output().unwrap();
         assert_fails(&cas("cas k w --if-value"), EXIT_USAGE, "a value is required");
         assert_fails(&cas("cas k w --if-value --"), EXIT_REFUSED, "the comparison failed");
+
         signal(node.child.id(), if bootstrap { Signal::TERM } else { Signal::INT });
         assert_eq!(node.wait_for_exit().0, 0);
     }
+
     fs::write(&file, "addr = '127.0.0.1:1'").unwrap();
     for line in ["shard --timeout 50ms groups", "txn run 'get k' --timeout 50ms"] {
         assert_fails(&with_file(line).output().unwrap(), EXIT_ENVIRONMENT, "not applied");
     }
+
     for (text, message) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {
         fs::write(&file, text).unwrap();
         assert_fails(&with_file("serve shardkv").output().unwrap(), EXIT_USAGE, message);
@@ -179,23 +187,27 @@ fn full_disk_stops_node_without_data_loss() {
     if lacks_linux("prlimit") {
         return;
     }
+
     let mut store = TestCluster::store();
     let value = "v".repeat(100_000);
     store.run_ok(&format!("put 0 {value}"));
+
     // With node 3 down, every write needs node 1. Node 2 is killed before the final reads, so they
     // see only what node 1 has stored.
     store.kill(NODES[2]).unwrap();
     store.limit_file_size(NODES[0], 600_000);
     let mut acknowledged = vec![0];
     for key in 1..100 {
-        match exit_code(&store.run(&format!("put {key} {value} --timeout 1500ms"))) {
-            0 => acknowledged.push(key),
-            _ if store.exit_status(NODES[0]).is_some() => break,
-            _ => {}
+        let output = store.run(&format!("put {key} {value} --timeout 1500ms"));
+        if exit_code(&output) == 0 {
+            acknowledged.push(key);
+        } else if store.exit_status(NODES[0]).is_some() {
+            break;
         }
     }
     assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_STORAGE));
     assert!(store.log(NODES[0]).contains("the disk has failed"));
+
     store.kill(NODES[1]).unwrap();
     store.start(NODES[0]).unwrap();
     store.start(NODES[2]).unwrap();
@@ -223,6 +235,7 @@ async fn run_node_with_faulty_shutdown(hangs: bool) {
         }
         Err(std::io::Error::other("no space"))
     }));
+
     let server =
         net::RunningNode { handle: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
     let node = NodeFlags { data: Some("data/1".into()), ..NodeFlags::default() };

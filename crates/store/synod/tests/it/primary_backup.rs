@@ -115,6 +115,7 @@ fn in_memory_data_survives_one_crash_but_not_two() {
             wait_for_view(&store, next_view + 1, survivor, "healthy")?;
         }
         assert_eq!(store.run_ok("get k"), "abab");
+
         store.kill(NODE_1).unwrap();
         store.kill(NODE_2).unwrap();
         for node in &NODES {
@@ -138,10 +139,12 @@ fn durable_store_survives_crash_of_all_nodes() {
         store.kill(NODE_2).unwrap();
         store.wait_for_status("not serving: view ");
         let before = view_number(&store);
+
         if round == rounds / 2 {
             store.kill(SERVICE_NODE).unwrap();
             store.start(SERVICE_NODE).unwrap();
         }
+
         // An empty server registers first and must not become primary.
         store.start(NODE_3).unwrap();
         // The log spans all rounds, so look only at the output since the latest start.
@@ -155,6 +158,7 @@ fn durable_store_survives_crash_of_all_nodes() {
         store.wait_for_status("not serving: view ");
         assert_fails(&store.run("get k --timeout 1s"), EXIT_ENVIRONMENT, "not applied");
         assert_eq!(view_number(&store), before);
+
         // Server 3 must still be empty in the next round.
         if round + 1 < rounds {
             store.kill(NODE_3).unwrap();
@@ -180,6 +184,7 @@ fn view_survives_view_service_restart() {
             is_done().then_some(())
         };
         write(0)?;
+
         for downtime in [200, 1500] {
             store.kill(SERVICE_NODE).unwrap();
             assert_not_serving(
@@ -247,14 +252,17 @@ fn duplicate_server_waits_until_original_hangs() {
         if has_printed("server 2 is") || view_number(&store) != 2 {
             return None;
         }
+
         signal(original, Signal::STOP);
         wait_for_view(&store, 3, NODE_1, "healthy")?;
         wait_until("the duplicate has replaced the original", || {
             has_printed("is Backup") || has_printed("is PairedPrimary")
         });
+
         signal(original, Signal::CONT);
         assert_eq!(store.wait_for_exit(NODE_2), Some(EXIT_ENVIRONMENT));
         assert!(store.log(NODE_2).contains("a newer server with --id 2"));
+
         store.run_ok("put k v");
         signal(duplicate.child.id(), Signal::TERM);
         assert_eq!(duplicate.wait_for_exit().0, 0);
@@ -278,24 +286,24 @@ async fn fake_view_service(count: usize) -> net::RunningNode {
             role: ViewRole::Idle,
         }
     });
-    let view = View::default();
-    let servers = servers.collect();
-    let status_requests = AtomicU32::new(0);
     let status = Status {
-        view,
+        view: View::default(),
         is_adopted: true,
         is_acknowledged: true,
         view_age: Duration::ZERO,
         last_incarnation,
-        servers,
+        servers: servers.collect(),
         outage: None,
     };
+
+    let status_requests = AtomicU32::new(0);
     let service = net::RpcService::from_fn(LIMITS, move |_, request: Request| {
         let is_ready = matches!(request, Request::Status)
             && status_requests.fetch_add(1, Ordering::Relaxed) >= 3;
         let refusal = Reply::Join(Err(RequestError::NodeIdInUse));
         std::future::ready(Ok(if is_ready { Reply::Status(status.clone()) } else { refusal }))
     });
+
     let listener = net::TcpNetwork.listen(&"127.0.0.1:0".into()).await.unwrap();
     net::Server::new(net::Identity::fixed(protocol::ClusterId(1), SERVICE_NODE))
         .mount(SERVICE, service)
@@ -317,6 +325,7 @@ async fn unregistered_server_reports_reason() {
         };
         spawn_blocking(wait_for_reasons).await.unwrap();
     };
+
     tokio::join!(
         check(MAX_SERVERS - 1, "has not registered: the view service has not replied yet"),
         check(

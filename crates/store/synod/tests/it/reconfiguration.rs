@@ -109,18 +109,17 @@ fn new_client_reads_while_shardmaster_has_no_majority() {
 #[test]
 fn group_without_space_for_its_shard_is_reported_and_can_leave() {
     let mut store = start(&[1, 2]);
-    let _nodes: Vec<_> = store
-        .members(Gid(2))
-        .0
-        .into_keys()
-        .map(|node| {
-            let line = store.kill_for_restart(node) + " --quota 100000B";
-            BackgroundProcess::start(&mut store.command(&line))
-        })
-        .collect();
+
+    // The nodes of group 2 restart with a quota that is too small for the keys.
+    let mut restarted = Vec::new();
+    for node in store.members(Gid(2)).0.into_keys() {
+        let line = store.kill_for_restart(node) + " --quota 100000B";
+        restarted.push(BackgroundProcess::start(&mut store.command(&line)));
+    }
     for key in 0..8 {
         assert_ok(&store.run_with_stdin(&format!("put {key} -"), "v".repeat(60_000)));
     }
+
     store.run_ok(&format!("shard join --wait {}", join_flags(&store, 2)));
     let line = "shard move --shard 0 --group 2";
     store.run_ok(line);
@@ -132,6 +131,7 @@ fn group_without_space_for_its_shard_is_reported_and_can_leave() {
         let mut waiting = BackgroundProcess::start(&mut store.command(&format!("{line} --wait")));
         waiting.wait_for_output("group 2 has a node that is out of space");
     }
+
     store.run_ok("shard leave --group 2 --drain");
     assert_eq!(store.run_ok("get k"), "vw");
 }

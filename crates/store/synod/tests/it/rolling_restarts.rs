@@ -121,6 +121,7 @@ fn restart_all<const N: usize>(
     cluster.variables.push(("SYNOD_LOG", "info,tarpc=off".into()));
     let mut cluster = cluster.started();
     cluster.wait_for_status("healthy");
+
     let loads = Arc::new([(); N].map(|()| Load::default()));
     let endpoints = cluster.endpoints();
     let shared = Arc::clone(&loads);
@@ -136,10 +137,12 @@ fn restart_all<const N: usize>(
             wait_until("the clients make progress", is_done);
         }
     };
+
     wait_for_requests();
     for load in loads.iter() {
         load.slowest_micros.store(0, Relaxed);
     }
+
     let mut handovers = 0;
     for node in cluster.running().repeat(2) {
         cluster.run_ok(&format!("node safe-to-stop {}", node.0));
@@ -147,10 +150,12 @@ fn restart_all<const N: usize>(
         wait_for_requests();
         cluster.start(node).unwrap();
     }
+
     for load in loads.iter() {
         load.is_over.store(true, Relaxed);
     }
     clients.join().unwrap();
+
     let groups = 3 + cluster.registry.sets.len();
     assert!(handovers >= groups, "only {handovers} leaders were stopped");
     for load in loads.iter() {

@@ -34,10 +34,12 @@ fn groups_join_exchange_shards_and_leave() {
     let shard = |line: &str| store.run_json(&format!("shard {line}"));
     let group_1 = join_flags(&store, 1);
     let group_2 = join_flags(&store, 2);
+
     assert_eq!(shard("init --shards 8")["config"], 1);
     store.wait_for_status("8 shards have no group");
     assert_eq!(shard(&format!("join --wait {group_1} {group_2}"))["config"], 2);
     store.run_ok("put k v");
+
     let mut foreign = TestCluster::unstarted(Topology::Kv);
     foreign.start_all().unwrap();
     for (line, exit, message) in [
@@ -62,15 +64,21 @@ fn groups_join_exchange_shards_and_leave() {
     ] {
         assert_fails(&store.run(&format!("shard {line}")), exit, message);
     }
+
     let members = shard("groups");
-    assert!(members["groups"] == 2 && members["shards"] == 8 && members["installed"] == true);
+    assert_eq!(members["groups"], 2);
+    assert_eq!(members["shards"], 8);
+    assert_eq!(members["installed"], true);
+
     let owners = shard("config")["shards"].clone();
     let to = if owners[3].as_u64().unwrap() == 1 { 2 } else { 1 };
     assert_eq!(shard(&format!("move --shard 3 --group {to} --wait"))["config"], 3);
     assert_eq!(shard("config")["shards"][3], to);
     assert_eq!(shard("config --number 2")["shards"], owners);
+
     assert_eq!(shard("rebalance --automatic on")["automatic"], true);
     assert_eq!(shard("groups")["automatic"], true);
+
     assert_eq!(shard("leave --group 1")["config"], 4);
     assert_eq!(shard("leave --group 1 --drain")["config"], 4);
     assert_eq!(store.run_ok("shard config"), "2\t0-7");
@@ -100,6 +108,7 @@ fn transaction_applies_all_steps_or_none() {
     let moved = store.run_ok("txn run 'add ada -30 0' 'add bob 30' 'get ada'");
     assert_eq!(moved, "ada\t70\nbob\t130\nada\t70");
     store.run_ok("txn run 'if ada is 70' 'if c absent' then 'token fence 7'");
+
     for (script, exit, message) in [
         ("add ada -90 0\nadd bob 90", EXIT_REFUSED, "would be out of range"),
         ("if ada is 100\nput bob 0", EXIT_REFUSED, "a condition on `ada` does not hold"),
@@ -114,15 +123,15 @@ fn transaction_applies_all_steps_or_none() {
     ] {
         assert_fails(&store.run_with_stdin("txn run", script), exit, message);
     }
+
     let report = store.run_json("txn run 'if ada is 100' 'put bob 0' else 'get bob'");
-    assert!(
-        report["conditions_held"] == false && report["results"][0]["value"] == "130",
-        "{report}"
-    );
+    assert_eq!(report["conditions_held"], false, "{report}");
+    assert_eq!(report["results"][0]["value"], "130", "{report}");
     assert_eq!(
         assert_ok(&store.run_with_stdin("shell", "txn 'if ada is 70' 'add bob -1'")),
         "bob\t129"
     );
+
     store.run_ok("txn run 'if ada exists'");
     wait_until("nothing is pending", || store.run_ok("txn pending").is_empty());
     // Without a record the outcome is unknown. This store has issued no such id, so it cannot abort it.
@@ -152,12 +161,14 @@ fn full_disk_during_migration_loses_no_data() {
     if lacks_linux("prlimit") {
         return;
     }
+
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
     store.run_ok("shard init --shards 8");
     store.run_ok(&format!("shard join --wait {}", join_flags(&store, 1)));
     // 40 values of 20,000 bytes each.
     let text: String = (0..40).map(|key| format!("{key}\t{key:020000}\n")).collect();
     assert_ok(&store.run_with_stdin("load -", &text));
+
     // Both remaining replicas are needed for a majority, and one of them runs out of space.
     let full = NodeId(21);
     let down = NodeId(22);
@@ -166,8 +177,10 @@ fn full_disk_during_migration_loses_no_data() {
     store.run_ok(&format!("shard join {}", join_flags(&store, 2)));
     assert_eq!(store.wait_for_exit(full), Some(EXIT_STORAGE));
     store.wait_for_status("group 2 has no majority");
+
     let mut gets = (0..40).cycle().map(|key| store.run(&format!("get {key} --timeout 500ms")));
     wait_until("group 1 serves a shard that it keeps", || exit_code(&gets.next().unwrap()) == 0);
+
     store.start(full).unwrap();
     assert_store_matches(&store, &text);
 }

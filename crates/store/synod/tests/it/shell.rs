@@ -13,10 +13,12 @@ use crate::harness::{
 fn script_stops_at_first_failure() {
     let store = TestCluster::kv();
     let script = |text: &str| store.run_with_stdin("shell", text);
+
     assert_ok(&script(
         "# it's a script\nput 'a b' \"one\ntwo\"\n\nmset k - \\\n l -2\nquit\nput k 9",
     ));
     assert_eq!(assert_ok(&script("get a\\ b\nmget k l")), "one\ntwo\nk\t-\nl\t-2");
+
     for (line, value) in [("shell", "2"), ("shell --keep-going", "3")] {
         assert_fails(
             &store.run_with_stdin(line, "put k 2\n\nget x\nput k 3\n"),
@@ -25,6 +27,7 @@ fn script_stops_at_first_failure() {
         );
         assert_eq!(store.run_ok("get k"), value);
     }
+
     for (text, exit, message) in [
         ("put k\n", EXIT_USAGE, "line 1: the following required arguments"),
         ("fly\n", EXIT_USAGE, "line 1: unrecognized subcommand 'fly'"),
@@ -40,12 +43,15 @@ fn script_stops_at_first_failure() {
         assert_fails(&script(text), exit, message);
     }
     assert_fails(&store.run_with_stdin("shell", b"put l 1\nget \xFF\n"), EXIT_USAGE, "UTF-8");
+
     assert_ok(&store.run_with_closed_stdout("shell", "get k\n"));
     let cut_short = store.run_with_closed_stdout("shell", "get k\nput k 4\n");
     assert_fails(&cut_short, EXIT_UNKNOWN, "stopped after line 1");
+
     store.wait_for_status("healthy");
     let json = json_lines(&assert_ok(&script("output json\nget k\n\\status\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");
+
     let help = stderr(&script("help\nhelp put\n"));
     assert!(
         ["scan", "timing", "Write this value"].iter().all(|word| help.contains(word)),
@@ -58,6 +64,7 @@ fn script_runs_client_commands_with_settings_of_shell() {
     let store = TestCluster::store();
     let other = TestCluster::one_node();
     fs::write(store.dir.path().join("pairs"), "a\t1\n").unwrap();
+
     let line = format!("shell -o json --addr {}", store.addr(NODES[0]));
     let script = format!(
         "load pairs\nload -\nbackup copy\nsynod node list\nput a 2 --addr {}\n\
@@ -65,13 +72,16 @@ fn script_runs_client_commands_with_settings_of_shell() {
         other.client_addr()
     );
     fs::write(store.dir.path().join("script"), script).unwrap();
-    let script = fs::File::open(store.dir.path().join("script")).unwrap();
-    let output = command(&line).current_dir(&store.dir).stdin(script).output().unwrap();
+
+    let stdin = fs::File::open(store.dir.path().join("script")).unwrap();
+    let output = command(&line).current_dir(&store.dir).stdin(stdin).output().unwrap();
     let printed = stdout(&output);
     let errors = stderr(&output);
+
     let code = exit_code(&store.run("node remove 9"));
     assert_eq!(exit_code(&output), code, "{errors}");
     assert!(errors.ends_with(&format!("line 7: the command exited with {code}")), "{errors}");
+
     let json = json_lines(printed.strip_suffix("\n1").expect(&printed));
     assert_eq!(json.iter().filter(|line| line["state"] == "up").count(), 3, "{printed}");
     assert_eq!([store.run_ok("get a"), other.run_ok("get a")], ["1", "2"]);
@@ -85,6 +95,7 @@ fn shell_does_not_write_to_another_cluster_at_its_addresses() {
     let mut shell = BackgroundProcess::start(&mut store.command("shell --keep-going"));
     shell.send_input("get k\n");
     shell.wait_for_output("old");
+
     for node in NODES {
         store.kill(node).unwrap();
         fs::remove_dir_all(store.data_dir(node)).unwrap();
@@ -92,15 +103,13 @@ fn shell_does_not_write_to_another_cluster_at_its_addresses() {
     let store = store.started();
     store.wait_for_status("healthy");
     store.run_ok("put k new");
+
     // The first command opens new connections, and the second runs in a child process.
     shell.send_input("delete --prefix k\nput child 1 --timeout 30s\nquit\n");
     let (_, output) = shell.wait_for_exit();
     assert_eq!(store.run_ok("scan -o plain"), "k\tnew", "{output}");
-    assert_eq!(
-        output.lines().filter(|line| line.contains("another cluster")).count(),
-        2,
-        "{output}"
-    );
+    let refusals = output.lines().filter(|line| line.contains("another cluster")).count();
+    assert_eq!(refusals, 2, "{output}");
 }
 
 #[test]
@@ -159,6 +168,7 @@ fn prompt_has_completion_and_history_and_survives_errors() {
         (" put secret 1234\r", "ok, version "),
         ("\x04", ""),
     ];
+
     // Arrow up recalls the last saved command of the first session.
     for session in [&first_session[..], &[("\x1b[A\r", "\r\n1\r\n"), ("quit\r", "")]] {
         let line = format!("shell --addr {} --history-file {history:?}", store.client_addr());
@@ -169,6 +179,7 @@ fn prompt_has_completion_and_history_and_survives_errors() {
             terminal.wait_for_output(output);
         }
         assert_eq!(terminal.wait_for_exit().0, 0);
+
         let saved = fs::read_to_string(&history).unwrap();
         let (header, entries) = saved.split_once('\n').unwrap();
         assert!(entries.lines().count() <= 1000);
@@ -176,6 +187,7 @@ fn prompt_has_completion_and_history_and_survives_errors() {
         let older: String = (0..1000).map(|key| format!("get {key}\n")).collect();
         fs::write(&history, format!("{header}\n{older}{entries}")).unwrap();
     }
+
     assert_eq!(store.run_ok("mget user/1 user/2"), "user/1\tada\nuser/2\tgrace\nhopper");
     let saved = fs::read_to_string(&history).unwrap();
     assert!(!saved.contains("wrong") && !saved.contains("1234"), "{saved}");

@@ -276,18 +276,17 @@ fn removal_gives_up_when_its_successor_dies_and_goes_on_later() {
     cluster.kill(&[4]);
     cluster.start([5]);
     cluster.wait_for_layout(3, 1);
+
     // The spare counts as up for two more seconds.
     cluster.kill(&[5]);
     let line = format!("node remove {}", cluster.addr(2));
     let output = cluster.run(&line);
     if exit_code(&output) != EXIT_REFUSED {
-        assert_eq!(exit_code(&output), EXIT_UNKNOWN, "{}", stderr(&output));
-        assert!(
-            stderr(&output).contains("goes on by itself: node 5 is down"),
-            "{}",
-            stderr(&output)
-        );
+        let errors = stderr(&output);
+        assert_eq!(exit_code(&output), EXIT_UNKNOWN, "{errors}");
+        assert!(errors.contains("goes on by itself: node 5 is down"), "{errors}");
         assert_eq!(exit_code(&cluster.run(&format!("{line} --wait 0s"))), EXIT_UNKNOWN);
+
         cluster.start([5]);
         assert_eq!(cluster.running.remove(&2).unwrap().wait_for_exit().0, 0);
     }
@@ -309,6 +308,7 @@ fn wrong_flags_name_the_fix_and_leave_no_directory() {
     let own = host.addr(1);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     fs::write(host.path("file"), "").unwrap();
+
     for (flags, exit, pointer) in [
         ("0.0.0.0:0 --insecure".to_owned(), EXIT_USAGE, "--single-node"),
         ("0.0.0.0:0 --insecure --single-node".to_owned(), EXIT_USAGE, "add --advertise"),
@@ -378,6 +378,7 @@ fn damaged_node_is_told_to_delete_its_directory_and_is_then_rebuilt() {
     let mut cluster = Machines::launch(3);
     cluster.run_ok("put k v");
     cluster.kill(&[3]);
+
     let hint = "delete data-3 and start again with the same line";
     for (name, exit) in [
         ("node", EXIT_ENVIRONMENT),
@@ -390,10 +391,12 @@ fn damaged_node_is_told_to_delete_its_directory_and_is_then_rebuilt() {
         assert_start_fails(&cluster, &cluster.line(3), exit, hint);
         let output = cluster.run("wal verify data-3");
         assert_fails(&output, EXIT_CHECK_FAILED, "data-3 and start again with the same line");
+
         fs::remove_file(&path).unwrap();
         assert_start_fails(&cluster, &cluster.line(3), exit, hint);
         fs::write(&path, intact).unwrap();
     }
+
     cluster.lose(&[3]);
     cluster.start([3]);
     cluster.wait_for_layout(3, 0);

@@ -41,9 +41,11 @@ fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
         (&start_two_groups, &[13, 3, 12, 2]),
         (&pair, &[2, 1]),
     ];
+
     for (launch, victims) in stores {
         let mut store = launch();
         store.wait_for_status("healthy");
+
         for &id in victims {
             store.kill(NodeId(id)).unwrap();
             let text = assert_fits(&store.run("status -o table"));
@@ -53,12 +55,12 @@ fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
             let cause = format!("\nno reply from node {id} at {addr}: ");
             assert_eq!(text.matches(&cause).count(), 1, "{text}");
         }
+
         for node in store.running() {
             store.kill(node).unwrap();
         }
-        assert!(
-            assert_fits(&store.run("status -o table")).starts_with("not serving: cannot reach")
-        );
+        let text = assert_fits(&store.run("status -o table"));
+        assert!(text.starts_with("not serving: cannot reach"));
     }
 }
 

@@ -18,6 +18,7 @@ fn history_passes_exactly_if_all_of_it_was_checked() {
     let get = r#""op":"get","key":"a","result":"x""#;
     let unwritten_read = r#""op":"txn","ops":[["w","b","1"],["r","c","never written"]]"#;
     let unwritten_get = r#""op":"get","key":"list","result":"never written""#;
+
     for (operations, verdict, exit) in [
         (&[append, read][..], "pass", 0),
         (&[put, get, unwritten_read], "unknown", EXIT_CHECK_FAILED),
@@ -29,6 +30,7 @@ fn history_passes_exactly_if_all_of_it_was_checked() {
             )
         };
         let history = (1..).zip(operations).map(line).collect::<Vec<_>>().join("\n");
+
         let output = host.run_with_stdin("check history /dev/stdin -o json", &history);
         assert_eq!(exit_code(&output), exit, "{history}");
         assert_eq!(json_lines(&stdout(&output))[0]["verdict"], verdict, "{history}");

@@ -26,12 +26,14 @@ fn dump_decodes_log_of_every_service() {
             }
         }
         assert!(dumps.matches("colour").count() >= 2 && !dumps.contains("undecodable"), "{dumps}");
+
         // The first and the last node cover both roles of a store that has two.
         let nodes = cluster.running();
         for node in [nodes[0], nodes[nodes.len() - 1]] {
             cluster.run_ok(&format!("wal verify node-{}", node.0));
         }
     };
+
     check(TestCluster::kv(), "put colour green");
     check(
         crate::primary_backup::start_pb_store(crate::primary_backup::DURABLE),
@@ -40,6 +42,7 @@ fn dump_decodes_log_of_every_service() {
     check(TestCluster::launch(Topology::Locks), "lock with colour -- true");
     check(start_two_groups_of("shardkv"), "put colour green");
     check(start_two_groups_of("txn2pc"), "mset colour green shape round");
+
     let store = start_two_groups_of("datastore");
     store.run_ok("watch --count 0");
     check(store, "put colour green");

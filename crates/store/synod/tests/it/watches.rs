@@ -32,6 +32,7 @@ fn check_output(store: &TestCluster) {
         fs::copy(store.dir.path().join("start"), store.dir.path().join("copy")).unwrap();
         store.run_ok(&format!("watch s/ --position copy --count 6 -o {format}"))
     };
+
     let changes = json_lines(&replay("json"));
     let kinds: Vec<_> = changes.iter().map(|change| change["change"].as_str().unwrap()).collect();
     assert_eq!(kinds, ["put", "append", "expire", "expire", "put", "delete"]);
@@ -40,6 +41,7 @@ fn check_output(store: &TestCluster) {
         changes[0],
         json!({"change": "put", "key": "s/a", "value": "x\ny", "version": version})
     );
+
     let deadline = changes[2]["expires_at"].as_str().unwrap();
     let expected = [
         "put\ts/a\tx\\ny",
@@ -52,6 +54,7 @@ fn check_output(store: &TestCluster) {
     let expected: Vec<_> =
         expected.iter().zip(first..).map(|(line, version)| format!("{line}\t{version}")).collect();
     assert_eq!(replay("plain"), expected.join("\n"));
+
     let table = replay("table");
     assert!(table.contains("append s/a += z  (") && table.contains("does not expire"), "{table}");
 }

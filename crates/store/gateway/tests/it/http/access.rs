@@ -34,6 +34,7 @@ fn add_user(file: &Path, name: &str, role: Role, prefixes: &[&str]) -> String {
 #[tokio::test]
 async fn web_page_cannot_reach_a_store_on_loopback() {
     let (cluster, served, mut http) = start().await;
+
     for header in [
         "Origin: https://evil.example",
         "Origin: null",
@@ -48,6 +49,7 @@ async fn web_page_cannot_reach_a_store_on_loopback() {
     ] {
         http.call_with("GET /v1/kv/", header, "").await.json(200);
     }
+
     http.headers.clear();
     for host in ["evil.example:8080", "localhost.evil.example", "127.0.0.1.evil.example", "é"] {
         let host = format!("Host: {host}");
@@ -59,6 +61,7 @@ async fn web_page_cannot_reach_a_store_on_loopback() {
     for host in ["Host: LocalHost:1", "Host: [::1]:8080", "Host: 10.0.0.1", ""] {
         http.call_with("GET /v1/kv/", host, "").await.json(200);
     }
+
     assert_eq!(cluster.client.get("a").await.unwrap(), None);
 }
 
@@ -108,6 +111,7 @@ async fn only_probes_need_no_login_and_wrong_passwords_close_the_connection() {
     let login = add_user(&file, "app", Role::Read, &[]);
     let served = cluster.gateway(Users::load(&file).unwrap());
     let mut http = Http::connect(served.http).await;
+
     // With a login, any name of the host is right.
     http.headers = "Host: db1.example\r\n".into();
     for path in ["/", "/metrics", "/v1/status", "/v1/kv/a", "/v1/kv/", "/v1/txn/1.1", "/health/"] {
@@ -118,14 +122,17 @@ async fn only_probes_need_no_login_and_wrong_passwords_close_the_connection() {
     for line in ["GET /health", "GET /ready"] {
         assert_eq!(http.call(line, "").await.status, 200);
     }
+
     // A browser adds a saved password to the requests of any page.
     let foreign = format!("{login}\r\nOrigin: https://evil.example");
     http.call_with("GET /v1/kv/", &foreign, "").await.assert_error(403, "another site");
+
     for _ in 0..5 {
         http.call_with("GET /v1/kv/a", &login, "").await.assert_error(404, "key");
         http.call_with("GET /", &basic("app", "guess"), "").await.assert_error(401, "no user");
     }
     assert_eq!(http.line().await, None);
+
     Redis::connect(served.redis).await.call("auth app guess").await;
     let mut http = Http::connect(served.http).await;
     let metrics = String::from_utf8(http.call_with("GET /metrics", &login, "").await.body).unwrap();
@@ -146,6 +153,7 @@ async fn role_and_prefixes_hold_on_every_route() {
     let app = add_user(&file, "app", Role::Write, &["app/"]);
     let served = cluster.gateway(Users::load(&file).unwrap());
     let mut http = Http::connect(served.http).await;
+
     let own = json!({"put": "app/a", "value": "1"});
     for (line, body) in [
         ("GET /v1/kv/a", json!(0)),
@@ -160,12 +168,14 @@ async fn role_and_prefixes_hold_on_every_route() {
     ] {
         http.call_with(line, &app, body.to_string()).await.assert_error(403, "under `app/`");
     }
+
     let read = json!({"then": [{"get": "app/a"}]});
     let write = json!({"then": [own]}).to_string();
     for line in ["PUT /v1/kv/app/a", "DELETE /v1/kv/app/a", "POST /v1/txn", "POST /v1/txn/1.1"] {
         http.call_with(line, &reader, &write).await.assert_error(403, "only read");
     }
     assert_eq!(cluster.client.get_many(["a", "app/a"]).await.unwrap(), [None, None]);
+
     cluster.client.put("a", "secret").await.unwrap();
     http.call_with("POST /v1/txn", &app, &write).await.json(200);
     let page = http.call_with("GET /v1/kv/?prefix=app/&after=", &app, "").await.json(200);
@@ -183,11 +193,13 @@ async fn watch_and_unfinished_write_end_when_their_user_is_removed() {
     let served = cluster.gateway(Users::load(&file).unwrap());
     let mut http = Http::connect(served.http).await;
     assert_eq!(http.call_with("GET /v1/watch", &login, "").await.status, 200);
+
     let mut put = Http::connect(served.http).await;
     let expect = "Expect: 100-continue";
     put.send(format!("PUT /v1/kv/a HTTP/1.1\r\n{login}\r\n{expect}\r\nContent-Length: 1\r\n\r\n"))
         .await;
     assert_eq!(put.reply().await.status, 100);
+
     std::fs::write(&file, "").unwrap();
     let mut other = Http::connect(served.http).await;
     let refusal = async {
@@ -196,6 +208,7 @@ async fn watch_and_unfinished_write_end_when_their_user_is_removed() {
         }
     };
     within_timeout(refusal).await;
+
     put.send("x").await;
     put.reply().await.assert_error(401, "no user");
     let end = http.change().await;

@@ -17,6 +17,7 @@ async fn oversized_requests_get_an_error_although_they_are_still_being_sent() {
     http.call("PUT /v1/kv/full", vec![0; 1 << 20]).await.json(200);
     let append = json!({"then": [{"append": "full", "value": "x"}]});
     http.txn(append).await.assert_error(413, "not applied");
+
     let connect = async || Http::connect(served.http).await;
     for (line, bytes, limit) in [
         ("PUT /v1/kv/a", (1 << 20) + 1, "1048576"),
@@ -25,16 +26,19 @@ async fn oversized_requests_get_an_error_although_they_are_still_being_sent() {
     ] {
         connect().await.call(line, vec![0; bytes]).await.assert_error(413, limit);
     }
+
     let chunks = format!("8000\r\n{}\r\n", "x".repeat(0x8000)).repeat(33);
     for rest in ["Content-Length: 1073741824\r\n\r\n", "Transfer-Encoding: chunked\r\n\r\n"] {
         let mut http = connect().await;
         http.send(format!("PUT /v1/kv/a HTTP/1.1\r\n{rest}{chunks}")).await;
         http.reply().await.assert_error(413, "1048576");
     }
+
     for (bytes, status) in [(15 << 10, 404), (17 << 10, 431)] {
         let header = format!("Cookie: {}", "x".repeat(bytes));
         assert_eq!(connect().await.call_with("GET /v1/kv/a", &header, "").await.status, status);
     }
+
     assert_eq!(cluster.client.get("a").await.unwrap(), None);
 }
 
@@ -102,6 +106,7 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
     if net::raise_open_file_limit() < 2600 {
         return simulator::report_skipped("`ulimit -Hn` is below 2600");
     }
+
     let (cluster, served, _) = start().await;
     let line = "GET /v1/watch?prefix=%7Ba%7D";
     let mut watches = Vec::new();
@@ -113,6 +118,7 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
     }
     let mut http = Http::connect(served.http).await;
     http.call(line, "").await.assert_error(503, "256 watches");
+
     watches.pop();
     // Only a write tells a closed connection from one whose sending side is closed.
     let retry = async {

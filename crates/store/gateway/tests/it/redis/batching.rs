@@ -30,6 +30,7 @@ async fn pipeline_shares_commits_whatever_its_commands() {
     if cfg!(feature = "scripts") {
         repeated.push(INCR_SCRIPT);
     }
+
     for commands in repeated {
         redis.call("mset n 0 text x").await;
         let before = commits(&cluster).await;
@@ -45,6 +46,7 @@ async fn clients_of_one_key_share_commits_and_each_gets_its_own_reply() {
     let (cluster, first, _) = start().await;
     let gateways = [first, cluster.gateway(Users::everybody())];
     let line = if cfg!(feature = "scripts") { INCR_SCRIPT } else { "incrbyfloat n 1" };
+
     let clients = gateways.iter().cycle().take(32).map(async |served| {
         let mut redis = Redis::connect(served.redis).await;
         let mut sums = Vec::new();
@@ -57,6 +59,7 @@ async fn clients_of_one_key_share_commits_and_each_gets_its_own_reply() {
         assert!(sums.is_sorted());
         sums
     });
+
     let mut sums = join_all(clients).await.concat();
     sums.sort_unstable();
     assert_eq!(sums, (1..=640).collect::<Vec<_>>());

@@ -73,6 +73,7 @@ async fn timing_listing_ends_at_the_time_limit_of_its_script() {
 async fn committed_transaction_does_not_say_not_applied_when_the_group_has_no_time() {
     let (mut cluster, _served, _, mut redis) = start().await;
     check(&mut redis, "expire a 600 => :1").await;
+
     let mut join = vec![cluster.nodes[0].addr().into()];
     for node in cluster.nodes.drain(..) {
         node.shutdown().await.unwrap();
@@ -85,6 +86,7 @@ async fn committed_transaction_does_not_say_not_applied_when_the_group_has_no_ti
         cluster.nodes.push(Node::start(config).await.unwrap());
         join = vec![cluster.nodes[0].addr().into()];
     }
+
     let served = cluster.gateway(Users::everybody());
     let mut redis = Redis::connect(served.redis).await;
     within_timeout(async { while redis.call("set count 0").await != "+OK" {} }).await;

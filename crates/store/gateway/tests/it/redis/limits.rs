@@ -27,6 +27,7 @@ async fn oversized_command_is_refused_and_the_connection_goes_on() {
         ("incrbyfloat f 1e999999999".into(), "-ERR value is not a valid float"),
         ("exists a big".into(), ":1"),
     ];
+
     for (line, expected) in lines {
         let reply = redis.call(&line).await;
         assert!(reply.starts_with(expected), "{line:.40}: {reply:.200}");
@@ -56,6 +57,7 @@ async fn violation_of_the_protocol_closes_the_connection_after_the_earlier_repli
         assert!(redis.reply().await.unwrap().starts_with(error), "{error}");
         assert_eq!(redis.reply().await, None);
     }
+
     check(&mut other, "exists a => :0").await;
     other.send(br#"mget #a 'it\'s'"#).await;
     other.send(b"\necho a\" \\x41\\n\\\"\"\n").await;
@@ -87,13 +89,16 @@ fn damaged_requests_never_stop_the_server() {
     let commands =
         ["set a 1 px 9", "getrange a -9 9", "bitcount a 3 -3 bit", "keys [^\\a-", "hello 3"];
     let valid = commands.map(|line| encode(&line.split(' ').collect::<Vec<_>>())).concat();
+
     simulator::seeds(200, |seed| {
         let mut rng = Rng::new(seed);
         let mut bytes = valid.clone();
         for _ in 0..=rng.below(3) {
-            bytes[rng.below(valid.len() as u64) as usize] =
-                b"*$-019\r\n\0\xFF"[rng.below(10) as usize];
+            let byte = b"*$-019\r\n\0\xFF"[rng.below(10) as usize];
+            let offset = rng.below(valid.len() as u64) as usize;
+            bytes[offset] = byte;
         }
+
         runtime.block_on(async {
             let mut redis = Redis::connect(served.redis).await;
             for piece in bytes.chunks(1 + rng.below(40) as usize) {

@@ -54,6 +54,7 @@ async fn script_calls_commands_and_libraries() {
 #[tokio::test]
 async fn script_cannot_escape_its_limits_and_then_writes_nothing() {
     let (_cluster, _served, mut redis) = start().await;
+
     // Takes 97 million steps in little time.
     let prelude = "redis.call('set', 'a', 1); local long = (' '):rep(1e3):rep(1e3) .. 1
         for i = 1, 776 do long:find('x') end
@@ -61,6 +62,7 @@ async fn script_cannot_escape_its_limits_and_then_writes_nothing() {
         local many, wide = {}, {}
         for i = 1, 7000 do many[i] = long end
         for i = 1, 30 do wide = {wide, wide} end";
+
     let cases = "endless() => steps
         while true do pcall(endless) end => steps
         xpcall(endless, endless) => steps
@@ -83,6 +85,7 @@ async fn script_cannot_escape_its_limits_and_then_writes_nothing() {
         return many => size of a reply
         pcall(redis.call, 'del', unpack(many)) => size of a command
         for i = 1, 15 do redis.pcall('set', i, long) end => split it";
+
     for (body, limit) in cases.lines().map(|line| line.split_once(" => ").unwrap()) {
         let reply = eval(&mut redis, &format!("{prelude} {body}")).await;
         assert!(reply.starts_with("-ERR not applied") && reply.contains(limit), "{body}: {reply}");
@@ -114,6 +117,7 @@ async fn script_reaches_no_loader_file_or_unbounded_recursion() {
 #[tokio::test]
 async fn faults_that_redis_patched_in_lua_are_out_of_reach() {
     let (_cluster, _served, mut redis) = start().await;
+
     // CVE-2025-49844: nothing refers to the name of a chunk while its first byte is read. Only the
     // reader of `load` can collect garbage then. Later collections in the parser keep the name.
     let names: String = (0..6000).map(|number| format!("'{number}',")).collect();
@@ -121,6 +125,7 @@ async fn faults_that_redis_patched_in_lua_are_out_of_reach() {
         "load(function() collectgarbage() end) => nonexistent global variable 'load'
         local t = {{{names}}} error('x') => -ERR user_script:1: x"
     );
+
     // CVE-2025-46817: a range or an index overflows.
     let overflow = "unpack({1}, 0, 2147483647) => too many results
         unpack({1}, -2147483648, 2147483646) => too many results
@@ -128,6 +133,7 @@ async fn faults_that_redis_patched_in_lua_are_out_of_reach() {
         unpack({1}, 2^32 - 2, 2^31 - 2) => out of range
         unpack({1}, 0/0, 1) => out of range
         return type(({1})[-2147483648]) .. type(unpack({1}, -2^31, -2^31)) => $nilnil";
+
     // CVE-2025-46819: the lexer's counters overflow in a source of gigabytes.
     let long_string = |level| format!("return [{0}[x]{0}]", "=".repeat(level));
     let lexer = format!(
@@ -135,6 +141,7 @@ async fn faults_that_redis_patched_in_lua_are_out_of_reach() {
         long_string(32_000),
         long_string(33_000)
     );
+
     check_scripts(&mut redis, &[&use_after_free, overflow, &lexer].join("\n")).await;
 }
 

@@ -51,13 +51,17 @@ impl Run {
         // Returns whether the connection is still open.
         let increment = async |redis: &mut Redis| {
             let reply = redis.try_call(&format!("{command} {key}")).await;
-            match reply.clone().filter(|reply| !reply.starts_with("-UNKNOWN")) {
-                Some(sum) if sum.starts_with(':') => assert!(sums.borrow_mut().insert(sum)),
-                Some(error) => assert!(error.starts_with("-TRYAGAIN"), "{error}"),
+            match reply.as_deref() {
                 None => unknown.set(unknown.get() + 1),
+                Some(error) if error.starts_with("-UNKNOWN") => unknown.set(unknown.get() + 1),
+                Some(sum) if sum.starts_with(':') => {
+                    assert!(sums.borrow_mut().insert(sum.to_owned()));
+                }
+                Some(error) => assert!(error.starts_with("-TRYAGAIN"), "{error}"),
             }
             reply.is_some()
         };
+
         let lasting = join_all(self.addrs.repeat(6).into_iter().map(async |addr| {
             let mut redis = Redis::connect(addr).await;
             while !self.is_over.get() {
@@ -73,6 +77,7 @@ impl Run {
             }
         };
         tokio::join!(lasting, killed);
+
         let mut redis = Redis::connect(self.addrs[0]).await;
         let get = format!("get {key}");
         let read = async || redis.call(&get).await.strip_prefix('$')?.parse::<usize>().ok();
@@ -89,19 +94,25 @@ impl Run {
         let mut redis = Redis::connect(self.addrs[client as usize % 2]).await;
         let mut rng = Rng::new(seed).fork(client);
         let now = || self.started_at.elapsed().as_nanos() as u64;
+
         for id in (client << 32..).take_while(|_| !self.is_over.get()) {
             let first = rng.below(LISTS);
             let epoch = self.history.borrow().len() as u64 / TXNS_PER_LIST;
-            let keys =
-                [first, (first + rng.range(1, LISTS)) % LISTS].map(|n| format!("{{{n}}}{epoch}"));
+            let second = (first + rng.range(1, LISTS)) % LISTS;
+            let keys = [first, second].map(|list| format!("{{{list}}}{epoch}"));
             let written = &keys[..rng.range(1, 3) as usize];
+
             let mut lines = vec!["multi".to_owned(), format!("mget {}", keys.join(" "))];
             lines.extend(written.iter().map(|key| format!("append {key} {id},")));
             // `PERSIST` has no direct form, so it makes the transaction take the general one.
-            lines.extend(rng.chance(500).then(|| "persist none".into()));
+            if rng.chance(500) {
+                lines.push("persist none".into());
+            }
             lines.push("exec".into());
+
             let called_at = now();
             let reply = redis.pipeline(&lines).await.pop().unwrap();
+
             let step = |kind, key: &String, value| TxnStep { kind, key: key.clone().into(), value };
             let lists =
                 reply.split(' ').filter_map(|item| item.strip_prefix('$')).map(|list| match list {
@@ -113,14 +124,16 @@ impl Run {
                 written.iter().map(|key| step(StepKind::Append, key, json!(id.to_string())));
             let steps = reads.chain(appends).collect();
             let operation = Operation::invoked(id, client, called_at, Invocation::Txn { steps });
-            self.history.borrow_mut().push(match reply.split(' ').next().unwrap() {
+
+            let finished = match reply.split(' ').next().unwrap() {
                 "-UNKNOWN" => operation,
                 "-TRYAGAIN" => operation.failed(now()),
                 _ if reply.starts_with('*') && !reply.contains("-ERR") => {
                     operation.completed(now(), ReturnValue::Done)
                 }
                 _ => panic!("{reply}"),
-            });
+            };
+            self.history.borrow_mut().push(finished);
         }
     }
 }
@@ -154,6 +167,7 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
     let test = async {
         let _workload = cluster.start(LISTS).await.unwrap();
         cluster.wait_for_groups(2).await.unwrap();
+
         let gateways = [(); 2].map(|()| start_gateway(&cluster.nodes.client_addr()));
         let seed = cluster.seed;
         let run = Run {
@@ -163,6 +177,7 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
             is_over: false.into(),
             history: RefCell::default(),
         };
+
         let faults = async {
             Box::pin(cause_faults(&mut cluster, if simulator::is_soak() { 30 } else { 6 })).await;
             run.is_over.set(true);
@@ -170,6 +185,7 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
         let counters = join_all(COUNTERS.map(|(command, key)| run.count(command, key)));
         let transactions = join_all((0..6).map(|client| run.transact(client, seed)));
         tokio::join!(counters, transactions, faults);
+
         let verdict = check_serializable(&run.history.borrow());
         assert!(matches!(verdict, Serializability::Ok(1..)), "{verdict:?}");
     };

@@ -78,6 +78,7 @@ fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
     let change_if = sessions::Command::Idempotent(shardmaster::Command::ChangeIf(config, change()));
     let pause = BackupCommand::Pause(BackupId::default(), Duration::from_secs(1));
     let freeze = MigratorCommand::Freeze { shard, config };
+
     let mut requests = vec![
         ("master", in_session(shardmaster::Command::Change(change())), Role::Admin),
         ("master", in_session(shardmaster::Command::SetAutoRebalance(true)), Role::Admin),
@@ -89,6 +90,7 @@ fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
         ("shards", to_group(Command::Tick(<_>::default())), Role::Node),
         ("shards", to_group(txn2pc::Command::Forget(Vec::new()).into()), Role::Node),
     ];
+
     for service in ["shards", "master", "registry", "lock"] {
         let change = MembershipChange::Remove(NodeId(2));
         requests.extend([
