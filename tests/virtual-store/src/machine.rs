@@ -151,7 +151,7 @@ impl Machine {
                     tell(&format!("{self} exits, because it was removed"));
                     return;
                 }
-                Err(error @ (NodeError::Disk(..) | NodeError::Open(_))) => {
+                Err(error @ (NodeError::Disk { .. } | NodeError::Open(_))) => {
                     trace(&format!("{self} exits: {error}"));
                 }
                 Err(error) => panic!("{self} exits: {error}"),

@@ -255,8 +255,8 @@ impl Connections {
             self.versions().get(&node).is_none_or(|version| *version < registry.version);
         let news = if is_behind && me.is_some() { Some(registry.clone()) } else { None };
         match self.call(book, node, Request::Poll(news)).await {
-            Ok(Reply::Polled(version, room)) => {
-                self.versions().insert(node, version);
+            Ok(Reply::Polled { registry_version, room }) => {
+                self.versions().insert(node, registry_version);
                 return Poll::Answered(room);
             }
             Err(error @ CallError::NotConnected(_)) if !error.is_connect_timeout() => {}

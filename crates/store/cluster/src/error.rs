@@ -21,17 +21,29 @@ pub enum NodeError {
     #[error("{0} belongs to `synod serve`: use that command, or another --data")]
     OtherService(String),
     /// The addresses of `join` lead to two clusters.
-    #[error("{0} and {1} belong to different clusters: list the nodes of only one in --join")]
-    TwoClusters(String, String),
+    #[error(
+        "{first} and {second} belong to different clusters: list the nodes of only one in --join"
+    )]
+    TwoClusters {
+        /// The address of a node of one cluster.
+        first: String,
+        /// The address of a node of another cluster.
+        second: String,
+    },
     /// The empty node at this address would found another cluster than this one.
     #[error("{0} is new too, but has another --join or --replicas: give all first nodes the same")]
     OtherSettings(String),
     /// The nodes of `join` belong to another cluster than the data directory.
     #[error("{0} belongs to another cluster than this data directory: correct --join or --data")]
     OtherCluster(String),
-    /// The cluster does not admit this node, for this reason.
-    #[error("{0} does not admit this node: {1}")]
-    NotAdmitted(String, String),
+    /// The cluster does not admit this node.
+    #[error("{address} does not admit this node: {reason}")]
+    NotAdmitted {
+        /// The address of the node that has refused.
+        address: String,
+        /// The reason for the refusal.
+        reason: String,
+    },
     /// The data directory is a copy of that of a running node.
     #[error(
         "this data directory is a copy of the node at {0}: stop that node, or use an empty directory"
@@ -56,14 +68,25 @@ pub enum NodeError {
         "{0}: correct --data or, if the other nodes have the data, delete the directory and start again"
     )]
     Damaged(String),
-    /// Another version has committed a command in this group.
-    #[error("the replica of {0} has stopped, because {1}")]
-    Undecodable(String, UndecodableCommand),
-    /// The disk has failed under this part of the node.
+    /// Another version has committed a command that a replica of this node cannot decode.
+    #[error("the replica of {group} has stopped, because {cause}")]
+    Undecodable {
+        /// The name of the replica's group.
+        group: String,
+        /// The place of the command in the log.
+        cause: UndecodableCommand,
+    },
+    /// The disk has failed.
     #[error(
-        "the disk has failed under {0} ({1}): make space or repair it, and start the node again"
+        "the disk has failed under {part} ({cause}): make space or repair it, and start the node again"
     )]
-    Disk(String, #[source] io::Error),
+    Disk {
+        /// The part of the node that has noticed the failure, such as "the data directory".
+        part: String,
+        /// The error of the failed operation.
+        #[source]
+        cause: io::Error,
+    },
 }
 
 /// The reason why a request of an [`Admin`](crate::Admin) has failed.

@@ -50,8 +50,13 @@ pub enum Decision {
     Found(usize),
     /// Ask again. The text names what is missing.
     Wait(String),
-    /// Exit, because the nodes at these addresses belong to different clusters.
-    TwoClusters(String, String),
+    /// Exit, because two nodes belong to different clusters.
+    TwoClusters {
+        /// The address of a node of one cluster.
+        first: String,
+        /// The address of a node of another cluster.
+        second: String,
+    },
     /// Exit, because the empty node at this address was started for another cluster than this one.
     OtherSettings(String),
 }
@@ -117,7 +122,7 @@ fn join_existing(nodes: &[(&String, &Description)]) -> Option<Decision> {
 
     let &(first, cluster) = members.first()?;
     if let Some(&(second, _)) = members.iter().find(|(_, other)| *other != cluster) {
-        return Some(Decision::TwoClusters(first.clone(), second.clone()));
+        return Some(Decision::TwoClusters { first: first.clone(), second: second.clone() });
     }
     Some(Decision::Register(members.into_iter().map(|(addr, _)| addr.clone()).collect()))
 }

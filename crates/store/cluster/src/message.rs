@@ -84,8 +84,13 @@ pub enum Reply {
     Registered(Registry),
     /// The node will never be registered here, for this reason.
     NotAdmitted(String),
-    /// The version of the node's registry, and the node's room for data.
-    Polled(u64, Room),
+    /// The answer to a poll.
+    Polled {
+        /// The version of the node's copy of the registry.
+        registry_version: u64,
+        /// The node's room for data.
+        room: Room,
+    },
     /// What the registry's leader has last seen.
     Overview(Box<Overview>),
     /// Whether the removal has begun, or was cancelled.

@@ -51,8 +51,13 @@ pub enum Step {
         /// The change.
         change: MembershipChange,
     },
-    /// Lets a group join or leave the sharded store, if this is still the latest configuration.
-    Shardmaster(ConfigNum, shardmaster::Change),
+    /// Lets a group join or leave the sharded store.
+    Shardmaster {
+        /// The change is made only if this configuration is still the latest.
+        latest: ConfigNum,
+        /// The change.
+        change: shardmaster::Change,
+    },
 }
 
 /// Returns the next steps, which can run at the same time. There is at most one for the registry, one
@@ -416,7 +421,7 @@ fn join_or_leave(view: &Overview, gid: Gid) -> Option<Step> {
         }
         _ => return None,
     };
-    Some(Step::Shardmaster(shards.latest, change))
+    Some(Step::Shardmaster { latest: shards.latest, change })
 }
 
 /// Describes the step in the past tense, for the leader's log.
@@ -430,13 +435,13 @@ impl fmt::Display for Step {
                 Remove(NodeId(id)) => write!(f, "{group}: removed node {id}"),
                 Move(NodeId(id), address) => write!(f, "{group}: moved node {id} to {address}"),
             },
-            Self::Shardmaster(_, shardmaster::Change::Join(groups)) => {
+            Self::Shardmaster { change: shardmaster::Change::Join(groups), .. } => {
                 for gid in groups.keys() {
                     write!(f, "{gid} joined the sharded store")?;
                 }
                 Ok(())
             }
-            Self::Shardmaster(..) => f.write_str("a draining group left the sharded store"),
+            Self::Shardmaster { .. } => f.write_str("a draining group left the sharded store"),
             Self::Registry(Command { change, .. }) => match change {
                 Change::Assign(NodeId(id), gid) => write!(f, "assigned node {id} to {gid}"),
                 Change::Leave { node: NodeId(id), successor: Some(NodeId(new)), .. } => {
@@ -453,7 +458,10 @@ impl fmt::Display for Step {
                 Change::Admit(gid) => write!(f, "{gid} has its voters"),
                 Change::Drain(gid) => write!(f, "gave up {gid}"),
                 Change::Drop(gid) => write!(f, "dissolved {gid}"),
-                Change::Found(_) | Change::Register(_) | Change::Move(..) | Change::Report(..) => {
+                Change::Found(_)
+                | Change::Register(_)
+                | Change::Move { .. }
+                | Change::Report(..) => {
                     write!(f, "{change:?}")
                 }
             },

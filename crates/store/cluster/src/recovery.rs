@@ -198,7 +198,7 @@ impl Recovery {
         locks.save()?;
         registry.save()?;
         files.dir.save(&files.file).map_err(|error| match error {
-            NodeError::Disk(_, cause) => cause.into(),
+            NodeError::Disk { cause, .. } => cause.into(),
             error => io::Error::other(error).into(),
         })
     }

@@ -128,7 +128,14 @@ pub enum Change {
     /// Makes a new disk a spare, with the next node id.
     Register(NodeEntry),
     /// Sets the address and the zone of a node.
-    Move(NodeId, String, String),
+    Move {
+        /// The node.
+        node: NodeId,
+        /// The node's new address.
+        address: String,
+        /// The node's new zone.
+        zone: String,
+    },
     /// Adds a spare to a set.
     Assign(NodeId, Gid),
     /// Lets a node leave.
@@ -243,7 +250,7 @@ impl Registry {
                 *self = *founded;
             }
             Change::Register(entry) => self.register(entry)?,
-            Change::Move(node, address, zone) => {
+            Change::Move { node, address, zone } => {
                 let entry = self.entry_mut(node)?;
                 entry.address = address;
                 entry.zone = zone;

@@ -286,5 +286,5 @@ impl DataDir {
 }
 
 fn failed(error: io::Error) -> NodeError {
-    NodeError::Disk("the data directory".to_owned(), error)
+    NodeError::Disk { part: "the data directory".to_owned(), cause: error }
 }

@@ -162,8 +162,9 @@ impl BackupDriver {
                 let mut requests = Vec::new();
                 for (&gid, reads) in &self.reads {
                     let read = reads[0].clone();
-                    requests
-                        .push((gid, query(BackupQuery::Image(self.id, read.shard, read.query))));
+                    let image =
+                        BackupQuery::Image { id: self.id, shard: read.shard, query: read.query };
+                    requests.push((gid, query(image)));
                 }
                 requests
             }
@@ -276,7 +277,7 @@ impl BackupDriver {
             Stage::Keys if copy.keys > 0 || copy.has_prepared => {
                 let committed = self
                     .open_txns_where(|txn| txn.prepared_in.contains(&shard) && txn.is_committed());
-                vec![ImageQuery::Keys(Bytes::new(), committed.collect())]
+                vec![ImageQuery::Keys { start: Bytes::new(), committed: committed.collect() }]
             }
             _ => Vec::new(),
         }
@@ -313,9 +314,9 @@ impl BackupDriver {
                 }
                 Ok(Vec::new())
             }
-            (ImageQuery::Keys(_, committed), Some(BackupReply::Keys(page))) => {
+            (ImageQuery::Keys { committed, .. }, Some(BackupReply::Keys(page))) => {
                 if let Some(start) = page.next {
-                    reads.push_front(Read { shard, query: ImageQuery::Keys(start, committed) });
+                    reads.push_front(Read { shard, query: ImageQuery::Keys { start, committed } });
                 }
                 Ok(page.entries)
             }

@@ -80,8 +80,13 @@ pub enum Error {
     #[error("cannot use the users file {}: {}", .0.display(), .1)]
     Io(PathBuf, #[source] io::Error),
     /// The file is not a list of users.
-    #[error("{} is not a users file: {}; `synod user add` writes one", .0.display(), .1)]
-    Malformed(PathBuf, String),
+    #[error("{} is not a users file: {reason}; `synod user add` writes one", .path.display())]
+    Malformed {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with the file's text.
+        reason: String,
+    },
     /// The file has a user of this name already.
     #[error("the user {0} exists: edit or remove its section of the file, or take another name")]
     Exists(String),
@@ -115,7 +120,8 @@ fn read(path: &Path) -> Result<File, Error> {
 }
 
 fn parse(path: &Path, text: &str) -> Result<File, Error> {
-    toml::from_str(text).map_err(|error| Error::Malformed(path.into(), error.message().into()))
+    toml::from_str(text)
+        .map_err(|error| Error::Malformed { path: path.into(), reason: error.message().into() })
 }
 
 fn sha256(password: &[u8]) -> [u8; 32] {

@@ -212,7 +212,8 @@ fn check_not_denied(me: &Description, answers: &Answers<Failure>) -> Result<(), 
         match answer {
             Ok(node) if node.instance == me.instance => {}
             Err(Failure::Denied(cause)) => {
-                error = Some(NodeError::NotAdmitted(addr.clone(), cause.clone()));
+                error =
+                    Some(NodeError::NotAdmitted { address: addr.clone(), reason: cause.clone() });
             }
             _ => return Ok(()),
         }
@@ -257,8 +258,8 @@ async fn get_id(
 
         // An arm that neither returns nor continues says what the node is waiting for.
         let missing = match (decide(&with_caller(me, last_call), &answers), entry) {
-            (Decision::TwoClusters(first, second), _) => {
-                return Err(NodeError::TwoClusters(first, second));
+            (Decision::TwoClusters { first, second }, _) => {
+                return Err(NodeError::TwoClusters { first, second });
             }
             (Decision::OtherSettings(addr), _) => return Err(NodeError::OtherSettings(addr)),
             (Decision::Wait(missing), _) => missing,
@@ -322,7 +323,7 @@ async fn register(
                 }
             }
             Ok(Reply::NotAdmitted(reason)) | Err(Failure::Denied(reason)) => {
-                return Err(NodeError::NotAdmitted(addr.clone(), reason));
+                return Err(NodeError::NotAdmitted { address: addr.clone(), reason });
             }
             Ok(_) => {}
             Err(cause) => causes.push(format!("{addr} ({cause})")),

@@ -259,7 +259,11 @@ impl Host {
         let entry = registry.nodes.get(&self.id)?;
         let build = Build::default();
         if entry.address != self.address || entry.zone != self.config.zone {
-            Some(Change::Move(self.id, self.address.clone(), self.config.zone.clone()))
+            Some(Change::Move {
+                node: self.id,
+                address: self.address.clone(),
+                zone: self.config.zone.clone(),
+            })
         } else if entry.build != build {
             Some(Change::Report(self.id, build))
         } else {

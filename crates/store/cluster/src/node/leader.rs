@@ -129,7 +129,7 @@ async fn execute(host: &Host, book: &Registry, step: &Step) -> bool {
                 connections.group(book, group).change_membership(leader, expected, change).await;
             matches!(result, Ok(Ok(_)))
         }
-        Step::Shardmaster(latest, change) => {
+        Step::Shardmaster { latest, change } => {
             let command = shardmaster::Command::ChangeIf(latest, change);
             let result = connections.shardmaster(book).submit(command).await;
             matches!(result, Ok(shardmaster::Response::Changed(_)))

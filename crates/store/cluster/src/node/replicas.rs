@@ -354,10 +354,10 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
 /// Names the cause for which the replica of `group` has stopped.
 fn failure(group: GroupId, error: io::Error) -> NodeError {
     if let Some(cause) = error.get_ref().and_then(|error| error.downcast_ref()) {
-        return NodeError::Undecodable(group.to_string(), *cause);
+        return NodeError::Undecodable { group: group.to_string(), cause: *cause };
     }
     match error.get_ref().and_then(|error| error.downcast_ref::<IdentityError>()) {
         Some(cause) => NodeError::Damaged(format!("{cause} ({group})")),
-        None => NodeError::Disk(format!("the replica of {group}"), error),
+        None => NodeError::Disk { part: format!("the replica of {group}"), cause: error },
     }
 }

@@ -45,7 +45,7 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
                 host.state().polled_at = Some(tokio::time::Instant::now());
             }
             let room = host.room();
-            Reply::Polled(host.registry.borrow().version, room)
+            Reply::Polled { registry_version: host.registry.borrow().version, room }
         }
         Request::Overview => Reply::Overview(Box::new(overview()?)),
         Request::Remarks => Reply::Remarks(host.config.remarks.clone()),

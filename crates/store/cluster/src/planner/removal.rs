@@ -41,12 +41,19 @@ pub enum RemovalRefusal {
     /// This group is joining, or the shardmaster cannot say whether it is.
     #[error("{0} is joining the store: repeat the command once it has joined")]
     Joining(Gid),
-    /// Without a spare the first group would drain, and its keys would overfill the second.
+    /// Without a spare a group would drain, and its keys would overfill another group.
     #[error(
-        "there is no spare, and the keys of {0} would not fit into {1}, which {2}: start another node with \
-         --join first"
+        "there is no spare, and the keys of {draining} would not fit into {receiving}, which \
+         {shortage}: start another node with --join first"
     )]
-    NoRoom(Gid, Gid, Shortage),
+    NoRoom {
+        /// The group that would drain.
+        draining: Gid,
+        /// The group that has no room for its share of the keys.
+        receiving: Gid,
+        /// What the receiving group lacks.
+        shortage: Shortage,
+    },
     /// The node's groups have removed it, or are being copied to its successor.
     #[error(
         "node {} is already being replaced: once it has stopped, start it with an empty directory", .0.0
@@ -55,14 +62,21 @@ pub enum RemovalRefusal {
     /// The shardmaster has not begun to drain this group, or does not answer.
     #[error("the shardmaster has yet to let {0} go: see `synod status`, and repeat the command")]
     Leaving(Gid),
-    /// The node that would take over is too small for the data of this set.
+    /// The node that would take over is too small for the data of its new set.
     #[error(
-        "node {id} would take over, but is too small for {1}: it {2}; restart it with {remedy}, or start a \
-         larger node with --join",
-        id = .0.0,
-        remedy = .2.resource.remedy()
+        "node {id} would take over, but is too small for {gid}: it {shortage}; restart it with \
+         {remedy}, or start a larger node with --join",
+        id = .successor.0,
+        remedy = .shortage.resource.remedy()
     )]
-    SmallSuccessor(NodeId, Gid, Shortage),
+    SmallSuccessor {
+        /// The node that would take over.
+        successor: NodeId,
+        /// The set whose data the successor would hold.
+        gid: Gid,
+        /// What the successor lacks.
+        shortage: Shortage,
+    },
 }
 
 /// Returns the change that begins to remove `node`, or `None` if that has begun before.
@@ -170,7 +184,7 @@ fn check_successors(
             continue;
         }
         let Some(shortage) = view.room(successor).shortage(needed) else { return Ok(()) };
-        first_refusal.get_or_insert(RemovalRefusal::SmallSuccessor(successor, gid, shortage));
+        first_refusal.get_or_insert(RemovalRefusal::SmallSuccessor { successor, gid, shortage });
     }
     match first_refusal {
         Some(refusal) => Err(refusal),
@@ -195,7 +209,7 @@ fn check_room(view: &Overview, drain: Gid, resource: Resource) -> Result<(), Rem
         let limit = usage.capacity_bytes / 100 * MAX_FILL_PERCENT;
         if share > 0 && needed_bytes > limit {
             let shortage = Shortage { resource, needed_bytes, bytes: limit };
-            return Err(RemovalRefusal::NoRoom(drain, gid, shortage));
+            return Err(RemovalRefusal::NoRoom { draining: drain, receiving: gid, shortage });
         }
     }
     Ok(())

@@ -61,7 +61,7 @@ fn nobody_founds_while_a_member_calls_one_of_them() {
 #[test]
 fn two_clusters_or_two_lists_are_named() {
     let decision = decide_for(&empty(1), [Some(empty(1)), Some(member(7)), Some(member(8))]);
-    assert_eq!(decision, Decision::TwoClusters("b".into(), "c".into()));
+    assert_eq!(decision, Decision::TwoClusters { first: "b".into(), second: "c".into() });
     let other = Description { join: ["b".to_owned()].into(), ..empty(2) };
     let nodes = [Some(empty(1)), Some(other), None];
     assert_eq!(decide_for(&empty(1), nodes.clone()), Decision::OtherSettings("b".into()));

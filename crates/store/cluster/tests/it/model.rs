@@ -236,8 +236,8 @@ impl Model {
                 self.groups.insert(*group, Arc::new(new));
                 true
             }
-            Step::Shardmaster(latest, _) if *latest != self.shards.latest => false,
-            Step::Shardmaster(_, change) => {
+            Step::Shardmaster { latest, .. } if *latest != self.shards.latest => false,
+            Step::Shardmaster { change, .. } => {
                 match change {
                     shardmaster::Change::Join(groups) => {
                         self.shards.joined.extend(groups.keys().map(|gid| (*gid, 1)));

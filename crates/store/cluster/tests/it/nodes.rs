@@ -185,7 +185,7 @@ async fn dropped_replica_stays_gone_after_a_crash_in_its_deletion() {
     simulation.wait_for_layout(6, 2).await;
     simulation.storages[&5].is_removal_cut_short.store(true, Relaxed);
     simulation.remove(4).await;
-    assert!(matches!(simulation.exit(5).await, Err(NodeError::Disk(..))));
+    assert!(matches!(simulation.exit(5).await, Err(NodeError::Disk { .. })));
     simulation.kill(5).await;
     assert_eq!(simulation.storages[&5].list().unwrap(), ["group-2"]);
     simulation.start(5).await;
@@ -216,7 +216,7 @@ async fn node_that_could_found_a_second_cluster_does_not_start() {
     }
     let single = Config { join: Vec::new(), is_single_node: true, ..simulation.config(1) };
     let _node = Node::start(single).await.unwrap();
-    assert!(matches!(failure(simulation.config(2)).await, NodeError::NotAdmitted(..)));
+    assert!(matches!(failure(simulation.config(2)).await, NodeError::NotAdmitted { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,7 +226,7 @@ async fn node_of_another_cluster_does_not_start() {
     let node = Node::start(single).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     let both = Config { join: vec![addr(1), addr(4)], ..simulation.config(5) };
-    assert!(matches!(failure(both).await, NodeError::TwoClusters(..)));
+    assert!(matches!(failure(both).await, NodeError::TwoClusters { .. }));
     node.shutdown().await.unwrap();
     assert!(matches!(failure(simulation.config(4)).await, NodeError::OtherCluster(_)));
 }
@@ -365,7 +365,7 @@ async fn failed_starts_of_a_new_node_use_one_id() {
     // There is room for the id of the directory, but not for the node's file.
     simulation.storages[&4].disks.lock().unwrap()[""].set_quota(Some(16));
     for _ in 0..3 {
-        assert!(matches!(failure(config.clone()).await, NodeError::Disk(..)));
+        assert!(matches!(failure(config.clone()).await, NodeError::Disk { .. }));
         sleep(Duration::from_secs(1)).await;
     }
     simulation.storages[&4].disks.lock().unwrap()[""].set_quota(None);

@@ -114,7 +114,8 @@ fn follow(model: &mut Model, text: &str) {
         model.join(["a", "b", "c"].into_iter().find(|zone| !is_full(zone)).unwrap());
     } else if step.starts_with("restart") {
         let node = NodeId(number.unwrap());
-        model.change(Change::Move(node, model.registry.nodes[&node].address.clone(), "a".into()));
+        let address = model.registry.nodes[&node].address.clone();
+        model.change(Change::Move { node, address, zone: "a".into() });
     } else {
         model.remove(NodeId(number.unwrap())).unwrap();
     }

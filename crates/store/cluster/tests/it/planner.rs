@@ -262,7 +262,7 @@ fn sets_span_the_zones_but_repair_does_not_wait_for_one() {
 #[test]
 fn groups_learn_a_new_address() {
     let mut model = Model::settled(3, "---");
-    model.change(Change::Move(NodeId(2), "new:1".into(), String::new()));
+    model.change(Change::Move { node: NodeId(2), address: "new:1".into(), zone: String::new() });
     assert_eq!(story(&mut model, GROUP_1), ["group 1: moved node 2 to new:1"]);
 }
 
@@ -274,10 +274,12 @@ fn repair_gets_past_addresses_that_have_changed_hands() {
         let [first, second] =
             [1, 2].map(|node| model.registry.nodes[&NodeId(node)].address.clone());
         let mut changes = [
-            Change::Move(NodeId(2), first, String::new()),
+            Change::Move { node: NodeId(2), address: first, zone: String::new() },
             Change::Register(entry(99, &second, "")),
         ];
-        changes.rotate_left(usize::from(!is_move_first));
+        if !is_move_first {
+            changes.reverse();
+        }
         model.down.insert(NodeId(1));
         for change in changes {
             model.change(change);
@@ -295,7 +297,7 @@ fn unreached_member_gives_its_address_up_when_three_have_rotated() {
     let before = model.registry.nodes.clone();
     for (node, next) in [(1, 2), (2, 3), (3, 1)] {
         let address = before[&NodeId(next)].address.clone();
-        model.change(Change::Move(NodeId(node), address, String::new()));
+        model.change(Change::Move { node: NodeId(node), address, zone: String::new() });
     }
     for index in 0..2 {
         let mut view = model.observe();
@@ -317,7 +319,7 @@ fn swap_does_not_wait_for_a_move_to_the_address_of_a_dead_member() {
     model.down.insert(NodeId(4));
     for (node, other) in [(1, 4), (2, 3), (3, 2)] {
         let address = before[&NodeId(other)].address.clone();
-        model.change(Change::Move(NodeId(node), address, String::new()));
+        model.change(Change::Move { node: NodeId(node), address, zone: String::new() });
     }
     model.run(4 * ROUND);
     let view = model.observe();
@@ -389,7 +391,8 @@ fn set_with_too_few_nodes_asks_for_one() {
 #[test]
 fn drain_that_would_not_fit_is_refused() {
     let refusal = |resource, needed_bytes, bytes| {
-        Err(RemovalRefusal::NoRoom(Gid(2), FIRST_SET, Shortage { resource, needed_bytes, bytes }))
+        let shortage = Shortage { resource, needed_bytes, bytes };
+        Err(RemovalRefusal::NoRoom { draining: Gid(2), receiving: FIRST_SET, shortage })
     };
 
     for (percent, available_bytes, expected) in [

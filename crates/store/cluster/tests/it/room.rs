@@ -103,9 +103,8 @@ fn drain_is_refused_if_none_of_its_nodes_could_take_over() {
     let mut model = filled("------", 250);
     model.rooms.extend([4, 5, 6].map(|node| (NodeId(node), SMALL)));
     let refusal = model.remove(NodeId(3)).unwrap_err();
-    assert!(
-        matches!(refusal, RemovalRefusal::SmallSuccessor(_, Gid(1), it) if it.needed_bytes == 500)
-    );
+    assert!(matches!(refusal, RemovalRefusal::SmallSuccessor { gid: Gid(1), shortage, .. }
+            if shortage.needed_bytes == 500));
     model.rooms.remove(&NodeId(6));
     model.remove(NodeId(3)).unwrap();
     model.memory.as_mut().unwrap().data_bytes = 500;

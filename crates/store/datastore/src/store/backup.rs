@@ -66,7 +66,14 @@ pub enum BackupQuery {
     /// Returns the group's present [`Inventory`].
     Inventory,
     /// Reads a shard of the image.
-    Image(BackupId, ShardId, ImageQuery),
+    Image {
+        /// The backup that has taken the image.
+        id: BackupId,
+        /// The shard.
+        shard: ShardId,
+        /// What to read.
+        query: ImageQuery,
+    },
 }
 
 /// A read of one shard of an image.
@@ -76,8 +83,13 @@ pub enum ImageQuery {
     Prepared(TxnId),
     /// Returns those of these transactions that the shard has committed.
     Committed(Vec<TxnId>),
-    /// Reads the page that starts at this key, with the writes of these prepared transactions.
-    Keys(Bytes, BTreeSet<TxnId>),
+    /// Reads a page of keys.
+    Keys {
+        /// The key at which the page starts.
+        start: Bytes,
+        /// The prepared transactions whose writes the page includes.
+        committed: BTreeSet<TxnId>,
+    },
 }
 
 /// The reply to a [`BackupCommand`] or a [`BackupQuery`].
@@ -198,7 +210,7 @@ impl<P: Lower> Store<P> {
     }
 
     pub(crate) fn query_backup(&self, query: BackupQuery) -> BackupReply {
-        let BackupQuery::Image(id, shard, query) = query else {
+        let BackupQuery::Image { id, shard, query } = query else {
             return BackupReply::Inventory(self.inventory());
         };
         if self.backup.id == id
@@ -267,7 +279,7 @@ fn read_image(shard: &Shard<ShardTxns>, query: ImageQuery) -> BackupReply {
             txns.retain(|id| shard.attachment.status(*id, is_expired) == TxnStatus::Committed);
             BackupReply::Committed(txns)
         }
-        ImageQuery::Keys(start, committed) => {
+        ImageQuery::Keys { start, committed } => {
             // A query cannot change the image, so each page applies the writes to a clone.
             let mut table = shard.table().clone();
             for (id, intent) in intents {

@@ -94,7 +94,7 @@ fn responses() -> Vec<Response> {
 fn queries() -> Vec<Query> {
     let shard = ShardId(1);
     let scan = |range, projection| Query::Scan(vec![shard], Scan { range, limit: 300, projection });
-    let image = |query| Query::Backup(BackupQuery::Image(BACKUP, shard, query));
+    let image = |query| Query::Backup(BackupQuery::Image { id: BACKUP, shard, query });
     let range = KeyRange::prefix("p");
     let after = vec![(shard, Version(300))];
     vec![
@@ -104,7 +104,7 @@ fn queries() -> Vec<Query> {
         Query::Backup(BackupQuery::Inventory),
         image(ImageQuery::Prepared(id(300))),
         image(ImageQuery::Committed(vec![id(300)])),
-        image(ImageQuery::Keys(b("k"), [id(300)].into())),
+        image(ImageQuery::Keys { start: b("k"), committed: [id(300)].into() }),
         txn2pc::Query::Read(vec![b("0l")]).into(),
         Query::Txn2pc(shardkv::Query::Get(b("0k")).into()),
     ]
@@ -166,9 +166,12 @@ fn check_queries(golden: &mut Golden) {
         "query scan" => Query::Scan(..),
         "query changes" => Query::Changes(_),
         "query inventory" => Query::Backup(BackupQuery::Inventory),
-        "query image prepared" => Query::Backup(BackupQuery::Image(.., ImageQuery::Prepared(..))),
-        "query image committed" => Query::Backup(BackupQuery::Image(.., ImageQuery::Committed(..))),
-        "query image keys" => Query::Backup(BackupQuery::Image(.., ImageQuery::Keys(..))),
+        "query image prepared" =>
+            Query::Backup(BackupQuery::Image { query: ImageQuery::Prepared(..), .. }),
+        "query image committed" =>
+            Query::Backup(BackupQuery::Image { query: ImageQuery::Committed(..), .. }),
+        "query image keys" =>
+            Query::Backup(BackupQuery::Image { query: ImageQuery::Keys { .. }, .. }),
         "query of a lower layer" => Query::Txn2pc(_),
     );
     add_messages(golden, &queries(), variants);
@@ -238,7 +241,7 @@ fn store_passes_state_machine_conformance_suite() {
 
     let mut queries = queries();
     // The image of a backup is not in snapshots.
-    queries.retain(|query| !matches!(query, Query::Backup(BackupQuery::Image(..))));
+    queries.retain(|query| !matches!(query, Query::Backup(BackupQuery::Image { .. })));
     let after = vec![(shard, Version(1))];
     let from = TransferCursor::Start;
     queries.extend([

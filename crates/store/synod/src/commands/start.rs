@@ -183,7 +183,7 @@ pub(crate) fn node_error(error: NodeError, data: &Path) -> CliError {
     let rebuild = data_dir::rebuild_hint(data);
     match error {
         NodeError::Config(_) => CliError::usage(error),
-        NodeError::Disk(..) => CliError::new(Exit::Storage, error),
+        NodeError::Disk { .. } => CliError::new(Exit::Storage, error),
         NodeError::Retired(_) => removed(data),
         NodeError::Displaced(_) => {
             let data = data.display();

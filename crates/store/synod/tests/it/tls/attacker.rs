@@ -125,7 +125,11 @@ async fn replicas_deny_privileged_requests() {
         }
         let retire = registry::Command {
             version: 0,
-            change: registry::Change::Move(NodeId(1), "h:1".into(), "".into()),
+            change: registry::Change::Move {
+                node: NodeId(1),
+                address: "h:1".into(),
+                zone: "".into(),
+            },
         };
         let reply = target.call("registry", None, Request::command(retire.to_bytes())).await;
         assert_eq!(reply.unwrap(), Reply::Error(paxosrsm::RequestError::Malformed));
