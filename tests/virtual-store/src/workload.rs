@@ -236,12 +236,13 @@ impl Epoch {
         self.history.borrow_mut().begin(id, now().as_nanos() as u64, action.clone());
         let result = self.perform(client, action).await;
 
-        let outcome: OperationResult = match &result {
-            Ok((value, version)) => {
-                (Completion::Ok(value.clone()), version.map(|version| version.0))
-            }
-            Err(error) if error.is_outcome_unknown() => (Completion::Unknown, None),
-            Err(_) => (Completion::Fail, None),
+        let outcome = match &result {
+            Ok((value, version)) => OperationResult {
+                outcome: Completion::Ok(value.clone()),
+                version: version.map(|version| version.0),
+            },
+            Err(error) if error.is_outcome_unknown() => OperationResult::UNKNOWN,
+            Err(_) => OperationResult::FAILED,
         };
         trace(&format!("client {id} ends with {:?}", result.as_ref().map(|(_, version)| version)));
         self.history.borrow_mut().end(id, now().as_nanos() as u64, outcome);

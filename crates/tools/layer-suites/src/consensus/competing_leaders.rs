@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use history_checker::{Completion, Invocation};
+use history_checker::Invocation;
 use kvpaxos::{Command, Query};
 use paxosrsm::{
     Codec, ConsensusEngine, RequestError,
@@ -23,6 +23,7 @@ use super::Subject;
 use crate::simulation::{
     clients::{Clerk, RpcResult, Step},
     code_probes::CodeProbes,
+    history::OperationResult,
     kv::{Node, clients::decode, script::KvCluster},
     sim_cluster::{StoreParams, append, get, reliable_plan},
 };
@@ -381,9 +382,9 @@ impl<C: Consensus> Clerk<Node<C>> for SingleAttempt {
                 },
             },
             RpcResult::Reply(Reply::Error(RequestError::OutcomeUnknown)) | RpcResult::Timeout => {
-                (Completion::Unknown, None)
+                OperationResult::UNKNOWN
             }
-            _ => (Completion::Fail, None),
+            _ => OperationResult::FAILED,
         })
     }
 

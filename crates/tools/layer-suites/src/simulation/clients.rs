@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use history_checker::{Completion, Invocation};
+use history_checker::Invocation;
 use protocol::{Core, NodeId, Rng, Time};
 use simulator::{DurationRange, FaultPlan, Io};
 
@@ -200,7 +200,7 @@ impl<C: Core> Clients<C> {
         {
             state.clerk.give_up();
             probes.hit("client gave up");
-            step = Step::End((Completion::Unknown, None));
+            step = Step::End(OperationResult::UNKNOWN);
         }
         self.step(client, step, io);
     }

@@ -16,8 +16,24 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const TRACE_HINT: &str = "A replay with --trace prints the messages at these times.";
 
-/// The outcome of an operation, and the version of the key if the store reported one.
-pub type OperationResult = (Completion, Option<u64>);
+/// How an operation has ended.
+pub struct OperationResult {
+    pub outcome: Completion,
+    /// The version of the key, if the store reported one.
+    pub version: Option<u64>,
+}
+
+impl OperationResult {
+    /// The result of an operation that had no effect.
+    pub const FAILED: Self = Self::unversioned(Completion::Fail);
+    /// The result of an operation that may or may not take effect.
+    pub const UNKNOWN: Self = Self::unversioned(Completion::Unknown);
+
+    /// Returns a result for which the store reported no version.
+    pub const fn unversioned(outcome: Completion) -> Self {
+        Self { outcome, version: None }
+    }
+}
 
 /// The distribution of random operations.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +141,8 @@ impl History {
         client.pending = Some(Operation::invoked(self.started, client.id, now, action));
     }
 
-    pub fn end(&mut self, client: usize, now: u64, (outcome, version): OperationResult) {
+    pub fn end(&mut self, client: usize, now: u64, result: OperationResult) {
+        let OperationResult { outcome, version } = result;
         let client = &mut self.clients[client];
         let pending = client.pending.take().expect("a pending operation");
         match (&pending.action, &outcome) {

@@ -33,6 +33,7 @@ use crate::simulation::{
     clients::{Clerk, Clients, RpcResult, Step},
     code_probes::CodeProbes,
     group::{GroupParams, ReplicaGroup, consensus::CheckedPaxos},
+    history::OperationResult,
     hosts::Hosts,
     present::Groups,
     sim_cluster::{SimStore, StoreParams},
@@ -256,12 +257,14 @@ impl Clerk<Node> for Session {
         let reply = match self.clerk.on_result(attempt_result) {
             NextStep::Retry(next) => return send(next),
             NextStep::Done(bytes) => LockServiceReply::decode(&bytes).expect("a reply"),
-            NextStep::Error(_) => return Step::End((Completion::Fail, None)),
-            NextStep::OutcomeUnknown => return Step::End((Completion::Unknown, None)),
+            NextStep::Error(_) => return Step::End(OperationResult::FAILED),
+            NextStep::OutcomeUnknown => return Step::End(OperationResult::UNKNOWN),
         };
 
         let done = Completion::Ok(ReturnValue::Done);
-        let LockServiceReply::Outcome(reply) = reply else { return Step::End((done, None)) };
+        let LockServiceReply::Outcome(reply) = reply else {
+            return Step::End(OperationResult::unversioned(done));
+        };
         match (reply, self.locker) {
             (lockmgr::Reply::Opened(locker), _) => {
                 self.locker = Some(locker);
@@ -281,9 +284,9 @@ impl Clerk<Node> for Session {
                     }
                     _ => {}
                 }
-                Step::End((Completion::Fail, None))
+                Step::End(OperationResult::FAILED)
             }
-            _ => Step::End((done, None)),
+            _ => Step::End(OperationResult::unversioned(done)),
         }
     }
 

@@ -53,10 +53,10 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::clerk::Clerk {
         match self.on_result(attempt_result) {
             NextStep::Retry(next) => send(next),
             NextStep::Done(bytes) => Step::End(decode(action, &bytes)),
-            NextStep::Error(_) => Step::End((Completion::Fail, None)),
+            NextStep::Error(_) => Step::End(OperationResult::FAILED),
             NextStep::OutcomeUnknown => {
                 probes.hit("session expired, outcome unknown");
-                Step::End((Completion::Unknown, None))
+                Step::End(OperationResult::UNKNOWN)
             }
         }
     }
@@ -143,7 +143,7 @@ pub(crate) fn decode(action: &Invocation, bytes: &Bytes) -> OperationResult {
 
 pub(crate) fn get_result(found: Option<(Bytes, Version)>) -> OperationResult {
     let (value, version) = found.map(|(value, version)| (value.to_vec(), version.0)).unzip();
-    (Completion::Ok(ReturnValue::Value(value)), version)
+    OperationResult { outcome: Completion::Ok(ReturnValue::Value(value)), version }
 }
 
 pub(crate) fn write_result(action: &Invocation, response: Response) -> OperationResult {
@@ -153,9 +153,13 @@ pub(crate) fn write_result(action: &Invocation, response: Response) -> Operation
         ReturnValue::Done
     };
     match response {
-        Response::Written(version) => (Completion::Ok(answer), Some(version.0)),
-        Response::Existed(_) => (Completion::Ok(answer), None),
-        Response::CompareFailed(_) => (Completion::Ok(ReturnValue::Swapped(false)), None),
-        Response::TooLarge => (Completion::Fail, None),
+        Response::Written(version) => {
+            OperationResult { outcome: Completion::Ok(answer), version: Some(version.0) }
+        }
+        Response::Existed(_) => OperationResult::unversioned(Completion::Ok(answer)),
+        Response::CompareFailed(_) => {
+            OperationResult::unversioned(Completion::Ok(ReturnValue::Swapped(false)))
+        }
+        Response::TooLarge => OperationResult::FAILED,
     }
 }

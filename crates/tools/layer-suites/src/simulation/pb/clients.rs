@@ -10,6 +10,7 @@ use super::Node;
 use crate::simulation::{
     clients::{Clerk, RpcResult, Step},
     code_probes::CodeProbes,
+    history::OperationResult,
 };
 
 impl Clerk<Node> for pbservice::Clerk {
@@ -59,7 +60,7 @@ impl Clerk<Node> for pbservice::Clerk {
             NextStep::Value(value) => Completion::Ok(ReturnValue::Value(value.map(Vec::from))),
             NextStep::OutcomeUnknown => Completion::Unknown,
         };
-        Step::End((outcome, None))
+        Step::End(OperationResult::unversioned(outcome))
     }
 
     fn give_up(&mut self) {

@@ -32,6 +32,16 @@ pub(super) struct Client {
     /// The request ids of the client's attempts.
     pub sent: Vec<u64>,
 }
+/// How long a caller waits for the result of a plain operation.
+#[derive(Clone, Copy)]
+enum Patience {
+    /// The caller waits until the operation ends.
+    Unlimited,
+    /// The caller gives the client a short timeout, so the client ends the operation with an error.
+    ShortTimeout,
+    /// The caller drops the operation's future after a short time, without telling the client.
+    DropsFuture,
+}
 
 impl ShardedStore {
     /// Adds a client. If it runs on a `node`, that node's partitions and pauses apply to it.
@@ -110,36 +120,55 @@ impl ShardedStore {
     /// Begins the next operation of a caller, if it has one.
     pub fn begin_operation(&mut self, io: &mut Io, caller: usize) {
         let Some(action) = self.workload.begin(caller, io.now, &mut io.rng) else { return };
-        let index = self.caller_clients[caller];
-        let mut client = self.clients[index].shardkv.clone();
+        let patience = self.random_patience(io);
 
-        // An impatient caller either sets a timeout, or drops the future.
-        let is_impatient =
-            io.now < self.fault_phase_end && io.rng.chance(self.params.workload.abandon_rate);
-        let should_drop = is_impatient && io.rng.chance(500);
-        client.timeout = if is_impatient && !should_drop { SHORT_TIMEOUT } else { NO_TIMEOUT };
-        let operation = async move {
-            let operation = run_plain(&client, action);
-            if should_drop {
-                client.environment().timeout(SHORT_TIMEOUT, operation).await
-            } else {
-                Some(operation.await)
+        let client = self.caller_clients[caller];
+        let operation = run_with_patience(self.clients[client].shardkv.clone(), action, patience);
+        self.spawn(client, operation, move |store, io, result| {
+            store.end_operation(io, caller, result);
+        });
+    }
+
+    /// Draws how long a caller waits for its next operation.
+    fn random_patience(&self, io: &mut Io) -> Patience {
+        // Once the faults have ended, the store must finish every operation.
+        if io.now >= self.fault_phase_end {
+            return Patience::Unlimited;
+        }
+
+        let is_impatient = io.rng.chance(self.params.workload.abandon_rate);
+        if !is_impatient {
+            Patience::Unlimited
+        } else if io.rng.chance(500) {
+            Patience::DropsFuture
+        } else {
+            Patience::ShortTimeout
+        }
+    }
+
+    /// Records the end of a caller's operation in the history, and schedules its next operation.
+    ///
+    /// `result` is `None` if the caller has dropped the operation.
+    fn end_operation(
+        &mut self,
+        io: &mut Io,
+        caller: usize,
+        result: Option<Result<OperationResult, Error>>,
+    ) {
+        let result = match result {
+            Some(Ok(result)) => result,
+            Some(Err(error)) => OperationResult::unversioned(self.completion_of(&error)),
+            None => {
+                // A request that the client has already sent may still be applied.
+                self.probes.hit("client gave up");
+                OperationResult::UNKNOWN
             }
         };
+        self.workload.history.end(caller, io.now.0, result);
 
-        self.spawn(index, operation, move |store, io, result| {
-            let result = match result {
-                Some(Ok(result)) => result,
-                Some(Err(error)) => (store.completion_of(&error), None),
-                None => {
-                    store.probes.hit("client gave up");
-                    (Completion::Unknown, None)
-                }
-            };
-            store.workload.history.end(caller, io.now.0, result);
-            store.schedule_within(io, store.params.workload.max_think_time, move |store, io| {
-                store.begin_operation(io, caller);
-            });
+        let max_think_time = self.params.workload.max_think_time;
+        self.schedule_within(io, max_think_time, move |store, io| {
+            store.begin_operation(io, caller);
         });
     }
 
@@ -157,6 +186,25 @@ impl ShardedStore {
             }
             other => panic!("an operation has failed with {other:?}"),
         }
+    }
+}
+
+/// Runs a plain operation for as long as `patience` allows. Returns `None` if the operation was
+/// dropped before its end.
+async fn run_with_patience(
+    mut client: shardkv::Client,
+    action: Invocation,
+    patience: Patience,
+) -> Option<Result<OperationResult, Error>> {
+    client.timeout = match patience {
+        Patience::ShortTimeout => SHORT_TIMEOUT,
+        Patience::Unlimited | Patience::DropsFuture => NO_TIMEOUT,
+    };
+
+    let operation = run_plain(&client, action);
+    match patience {
+        Patience::Unlimited | Patience::ShortTimeout => Some(operation.await),
+        Patience::DropsFuture => client.environment().timeout(SHORT_TIMEOUT, operation).await,
     }
 }
 

@@ -46,7 +46,7 @@ impl ShardedStore {
             if is_update {
                 update(&caller, step).await
             } else {
-                run_plain(caller.shardkv(), action).await.map(|(outcome, _)| outcome)
+                run_plain(caller.shardkv(), action).await.map(|result| result.outcome)
             }
         };
         self.spawn(client, operation, move |store, io, result| {
