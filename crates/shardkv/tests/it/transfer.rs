@@ -8,7 +8,7 @@ use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardmaster::Change;
 
-use layer_suites::direct::{Restarts, joining, trace::describe_command};
+use layer_suites::direct::{FetchedChunk, Restarts, joining, trace::describe_command};
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     Version, WrongGroup,
@@ -185,7 +185,7 @@ fn transfer_restarts_after_too_many_deletions() {
     // Just over the limit of 65,536 deletions.
     let keys = (0..65 * 1024).map(|number| format!("0/{number}"));
     write_all(harness.group(1), keys.flat_map(|key| [put(&key, "x"), Op::Delete(b(&key))]));
-    let (incoming, chunk) = harness.fetch(Gid(2)).expect("a chunk");
+    let FetchedChunk { incoming, chunk } = harness.fetch(Gid(2)).expect("a chunk");
     assert_eq!((chunk.items.len(), &chunk.next), (0, &TransferCursor::Start));
     assert_eq!(harness.install(Gid(2), &incoming, &chunk), Response::Ok);
     harness.finish_migrations();
@@ -407,7 +407,7 @@ fn replayed_migration_commands_change_nothing() {
         ),
         (1, Command::Migrator(MigratorCommand::Freeze { shard, config })),
     ];
-    while let Some((incoming, chunk)) = harness.fetch(Gid(2)) {
+    while let Some(FetchedChunk { incoming, chunk }) = harness.fetch(Gid(2)) {
         let install = Command::Migrator(MigratorCommand::Install {
             shard,
             config,
@@ -472,10 +472,10 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
         }
 
         harness.begin_migration(0);
-        let (incoming, early) = harness.fetch(Gid(2)).expect("a chunk");
+        let FetchedChunk { incoming, chunk: early } = harness.fetch(Gid(2)).expect("a chunk");
         write(harness.group(1), id(1, 7), Op::Delete(b("0a")));
         write(harness.group(1), id(1, 8), put("0bb"));
-        let (_, late) = harness.fetch(Gid(2)).expect("a chunk");
+        let late = harness.fetch(Gid(2)).expect("a chunk").chunk;
         assert!(early.next == late.next && early.items != late.items, "{:?}", early.next);
 
         let [first, second] = if is_early_first { [early, late] } else { [late, early] };

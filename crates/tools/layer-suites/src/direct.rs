@@ -30,7 +30,7 @@ use crate::GroupMachine;
 
 #[cfg(feature = "datastore")]
 pub use backup::deliver_backup;
-pub use migration::pending_migrations;
+pub use migration::{FetchedChunk, pending_migrations};
 pub use random_migration::{Restarts, random_migration};
 #[cfg(feature = "txn2pc")]
 pub use routing::{deliver, describe_request, describe_result, shards_of};

@@ -3,7 +3,10 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
-use layer_suites::{b, direct::Restarts};
+use layer_suites::{
+    b,
+    direct::{FetchedChunk, Restarts},
+};
 use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
 use shardkv::{
@@ -152,7 +155,7 @@ fn prepared_transaction_survives_client_expiry_and_migration() {
 fn only_a_valid_intent_is_installed_and_takes_its_locks() {
     let mut harness = Harness::new(4, &[1, 2]);
     harness.begin_migration(0);
-    let (incoming, first) = harness.fetch(Gid(2)).expect("a chunk");
+    let FetchedChunk { incoming, chunk: first } = harness.fetch(Gid(2)).expect("a chunk");
     let chunk = |items| TransferChunk { items, next: TransferCursor::End, ..first.clone() };
 
     let intent = |participants: &[u16], written: &str, read: &str| {

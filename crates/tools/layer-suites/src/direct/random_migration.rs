@@ -2,13 +2,10 @@
 
 use bytes::Bytes;
 use protocol::Rng;
-use shardkv::{
-    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, Response, ShardId,
-    transfer::TransferChunk,
-};
+use shardkv::{Command, ConfigNum, Gid, MigratorCommand, Response, ShardId};
 use simulator::event;
 
-use super::{Harness, pending_migrations};
+use super::{FetchedChunk, Harness, pending_migrations};
 use crate::{GroupMachine, saved_state::SavedState};
 
 /// Whether the groups restart during a [`random_migration`].
@@ -38,21 +35,22 @@ pub fn random_migration<M: GroupMachine>(
     event!("both groups adopt configuration 2, which assigns the shard to group 2");
 
     let mut rng = Rng::new(seed).fork(1);
-    let mut fetched: Vec<(IncomingShard, TransferChunk)> = Vec::new();
+    let mut fetched: Vec<FetchedChunk> = Vec::new();
     for round in 0..5_000 {
         match rng.below(8) {
             0..=2 => write(&mut harness),
             3 | 4 => {
-                if let Some((incoming, chunk)) = harness.fetch(Gid(2)) {
+                if let Some(offer) = harness.fetch(Gid(2)) {
+                    let FetchedChunk { incoming, chunk } = &offer;
                     event!("group 1 offers a chunk from {:?} to {:?}", incoming.cursor, chunk.next);
-                    fetched.push((incoming, chunk));
+                    fetched.push(offer);
                 }
             }
             5 | 6 => {
                 let random = fetched.get(rng.below(fetched.len() as u64) as usize);
                 let chosen = if rng.chance(300) { random } else { fetched.last() };
-                if let Some((incoming, chunk)) = chosen {
-                    install(&mut harness, incoming, chunk);
+                if let Some(chosen) = chosen {
+                    install(&mut harness, chosen);
                 }
             }
             _ if rng.chance(400) => freeze(&mut harness),
@@ -68,10 +66,9 @@ pub fn random_migration<M: GroupMachine>(
     }
 
     assert!(harness.group(2).group().is_serving(ShardId(0)), "complete migration: group 2 waits");
-    let (first_incoming, _) = &fetched[0];
-    harness.assert_exact_transfer(Gid(2), first_incoming);
-    for (incoming, chunk) in &fetched {
-        let is_refused = install(&mut harness, incoming, chunk) == Response::Refused;
+    harness.assert_exact_transfer(Gid(2), &fetched[0].incoming);
+    for late in &fetched {
+        let is_refused = install(&mut harness, late) == Response::Refused;
         simulator::assert_choice(
             is_refused,
             "a chunk of a shard that is already served is refused",
@@ -96,11 +93,8 @@ fn restart_groups<M: GroupMachine>(harness: &mut Harness<M>) {
 }
 
 /// Sends group 2 a chunk. One with the wrong cursor must change nothing.
-fn install(
-    harness: &mut Harness<impl GroupMachine>,
-    incoming: &IncomingShard,
-    chunk: &TransferChunk,
-) -> Response {
+fn install(harness: &mut Harness<impl GroupMachine>, fetched: &FetchedChunk) -> Response {
+    let FetchedChunk { incoming, chunk } = fetched;
     let before = harness.group(2).clone();
     let is_at_cursor = pending_migrations(&before)
         .incoming
