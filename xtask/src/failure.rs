@@ -285,15 +285,8 @@ fn abbreviate(line: &str) -> String {
     let mut text = String::new();
     let mut rest = line;
     while let Some(first) = rest.chars().next() {
-        let pieces = rest.char_indices().skip(1).take(MAX_PIECE_CHARS).map(|(at, _)| &rest[..at]);
-        let count = |piece: &str| {
-            rest.as_bytes()
-                .chunks(piece.len())
-                .take_while(|chunk| *chunk == piece.as_bytes())
-                .count()
-        };
-        match pieces.map(|piece| (piece, count(piece))).find(|(_, count)| *count >= MIN_REPEATS) {
-            Some((piece, count)) => {
+        match leading_repetition(rest) {
+            Some(Repetition { piece, count }) => {
                 text += &format!("({piece} × {count})");
                 rest = &rest[piece.len() * count..];
             }
@@ -304,6 +297,25 @@ fn abbreviate(line: &str) -> String {
         }
     }
     text
+}
+
+/// A piece of text that occurs `count` times in a row.
+struct Repetition<'a> {
+    piece: &'a str,
+    count: usize,
+}
+
+/// Returns the shortest piece that the start of `text` repeats at least [`MIN_REPEATS`] times.
+fn leading_repetition(text: &str) -> Option<Repetition<'_>> {
+    for (end, _) in text.char_indices().skip(1).take(MAX_PIECE_CHARS) {
+        let piece = &text[..end];
+        let chunks = text.as_bytes().chunks(piece.len());
+        let count = chunks.take_while(|chunk| *chunk == piece.as_bytes()).count();
+        if count >= MIN_REPEATS {
+            return Some(Repetition { piece, count });
+        }
+    }
+    None
 }
 
 /// A source file. Its lines are numbered from 1.

@@ -230,6 +230,7 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<bool> {
     let workspace = Workspace::containing(&std::env::current_dir()?)?;
     process::raise_open_file_limit();
+
     match command {
         Command::Demo(rest) => {
             workspace.exec("synod", &[vec!["demo".into()], rest.arguments].concat())

@@ -34,6 +34,7 @@ impl Outline<'_> {
     fn add_module(&mut self, file: &Path, folder: &Path, prefix: &str) {
         // A module with a `path` attribute is not found. Its tests, if any, run last.
         let text = fs::read_to_string(self.root.join(file)).unwrap_or_default();
+
         let mut title: Option<&str> = None;
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.starts_with("#[")) {
             let item = line.trim_start_matches("pub(crate) ").trim_start_matches("pub ");
@@ -74,6 +75,7 @@ mod tests {
         ] {
             fs::write(root.path().join("it").join(file), text)?;
         }
+
         let functions = super::read(root.path(), Path::new("it"));
         let lines =
             functions.iter().map(|f| format!("{} {} {}:{}", f.stage, f.name, f.file, f.line));

@@ -200,30 +200,41 @@ fn packages_above<'a>(layer: &'a str, metadata: &'a Value) -> Vec<&'a str> {
 fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Result<()> {
     let work = |test: &Test<'_>| run_test(test, options);
     parallel::in_order(tests, Threads::from_front(parallel::cores()), work, |test, output| {
-        let run = TestRun::new(test.program, &test.name);
         let outcome = match output? {
+            Some(output) => judge(tests, test, &output, options, report)?,
             None => Outcome::NotRun,
-            Some(output) if let Some(outcome) = unless_failed(&output) => outcome,
-            Some(output)
-                if !output.was_cut_off()
-                    && let Some(what) = test.stage.strip_prefix(CHOICES) =>
-            {
-                Outcome::Differs { differences: [what.to_owned()].into() }
-            }
-            Some(output) => {
-                let is_first = !report.has_failed();
-                let failure = if is_first { run.explain(&output)? } else { run.describe(&output) };
-                skip_after_failure(tests, test, &output, failure.doubt, options);
-                if is_interrupted() {
-                    Outcome::NotRun
-                } else {
-                    Outcome::Failed(failure.shortened())
-                }
-            }
         };
         report.add(&test.program.package, &test.stage, &test.name, outcome);
         Ok(())
     })
+}
+
+/// Returns the outcome of a test that has run. After a failure, later `tests` may be skipped.
+fn judge(
+    tests: &[Test<'_>],
+    test: &Test<'_>,
+    output: &ProcessOutput,
+    options: &Options,
+    report: &Report,
+) -> Result<Outcome> {
+    if let Some(outcome) = unless_failed(output) {
+        return Ok(outcome);
+    }
+    if !output.was_cut_off()
+        && let Some(what) = test.stage.strip_prefix(CHOICES)
+    {
+        return Ok(Outcome::Differs { differences: [what.to_owned()].into() });
+    }
+
+    let run = TestRun::new(test.program, &test.name);
+    let is_first = !report.has_failed();
+    let failure = if is_first { run.explain(output)? } else { run.describe(output) };
+    skip_after_failure(tests, test, output, failure.doubt, options);
+
+    if is_interrupted() {
+        return Ok(Outcome::NotRun);
+    }
+    Ok(Outcome::Failed(failure.shortened()))
 }
 
 /// Runs one test. Returns `None` if the test is skipped before or while it runs.
@@ -277,6 +288,7 @@ fn ordered_tests<'a>(programs: impl Iterator<Item = &'a Program>) -> Result<Vec<
         let outline = program.outline();
         let ignored = program.list(&["--ignored"])?;
         let names = program.list(&["--skip", TIMING_PREFIX])?;
+
         for name in names.into_iter().filter(|name| !ignored.contains(name)) {
             let exact = outline.iter().position(|found| found.name == name);
             // A test in an inline module runs after the others of its top-level module.
@@ -287,10 +299,12 @@ fn ordered_tests<'a>(programs: impl Iterator<Item = &'a Program>) -> Result<Vec<
                 Some(at) => (1 + at, &*outline[at].stage),
                 None => (usize::MAX, "Other tests"),
             };
+
             let is_skipped = AtomicBool::new(false);
             tests.push((rank, Test { program, name, stage: stage.to_owned(), is_skipped }));
         }
     }
+
     tests.sort_by_key(|(rank, _)| *rank);
     Ok(tests.into_iter().map(|(_, test)| test).collect())
 }

@@ -262,6 +262,7 @@ impl Core for RaftCore {
         if self.is_stopped {
             return;
         }
+
         match input {
             Input::Request { responder, request: RaftRequest::Founding(roster) } => {
                 self.on_founder(responder, &roster, fx);

@@ -201,6 +201,7 @@ fn open_database(disk: &dyn Disk, name: &str) -> Result<Database> {
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
         Ok(builder.create_with_backend(backend)?)
     };
+
     let database = match disk.open(name) {
         // redb refuses a file whose creation was interrupted, so the file gets its name afterwards.
         Err(error) if error.kind() == ErrorKind::NotFound => {

@@ -94,6 +94,7 @@ impl Workload {
     pub async fn run(&self, client: Client) {
         let client = client.with_timeout(TIMEOUT);
         let mut rng = Rng::new(self.rng.borrow_mut().next_u64());
+
         loop {
             let epoch = self.epoch();
             let id = epoch.history.borrow_mut().add_client();
@@ -121,6 +122,7 @@ impl Workload {
     pub async fn run_concurrently(&self, client: &Client, count: usize) {
         let epoch = self.epoch();
         let client = &client.clone().with_timeout(TIMEOUT);
+
         let call = async |_| {
             let rng = &mut Rng::new(self.rng.borrow_mut().next_u64());
             let delay = rng.between(Duration::ZERO, MAX_CALLER_DELAY);
@@ -138,6 +140,7 @@ impl Workload {
                 }
             }
         };
+
         join_all((0..count).map(call)).await;
     }
 

@@ -38,6 +38,7 @@ fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
         fs::create_dir_all(path.with_file_name(""))?;
         fs::write(path, text)?;
     }
+
     let program = &Program::of_scripts(root.path());
     let test = |&(stage, name): &(&str, &str)| Test {
         program,
@@ -53,6 +54,7 @@ fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
         cpu_limit: Duration::from_secs(1),
         timeout: Duration::from_millis(timeout_ms),
     };
+
     let mut report = Report::new("wal", Format::Json);
     run_tests(&tests.iter().map(test).collect::<Vec<_>>(), &options, &mut report)?;
     report.conclude(&[], &[]);

@@ -421,6 +421,7 @@ impl fmt::Display for Counts {
             self.checked_reads,
             self.contended_reads,
         )?;
+
         if self.transactions > 0 {
             write!(
                 f,

@@ -41,6 +41,7 @@ impl Workload {
     ) -> Self {
         let is_stopped = Rc::new(Cell::new(false));
         let rng = Rng::new(seed);
+
         let mut tasks = JoinSet::new();
         for index in 0..clients {
             // The factor is an arbitrary prime: the seeds only have to differ.
@@ -56,6 +57,7 @@ impl Workload {
             };
             tasks.spawn_local(worker.run(Rc::clone(&is_stopped)));
         }
+
         Self {
             is_stopped,
             clients: tasks,

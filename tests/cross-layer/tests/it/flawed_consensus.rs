@@ -48,7 +48,9 @@ impl FlawedPaxos {
         let map =
             MessageMap { request: |r| r, reply: |r| r, record: |r| r, output: |_| unreachable!() };
         let outputs = fx.nest(map, |fx| call(&mut self.paxos, fx));
-        for output in outputs.into_iter().filter_map(|output| Output::try_from(output).ok()) {
+
+        for output in outputs {
+            let Ok(output) = Output::try_from(output) else { continue };
             match (FLAW.get(), output) {
                 (flaw, Output::Committed { index, commands, mut responders }) => {
                     match flaw {
@@ -175,16 +177,19 @@ fn suite_names_broken_guarantee_and_simplest_check() {
         (Flaw::RecoversDespiteGap, 1, "order", "lost snapshot"),
         (Flaw::RefusesAndCommits, 3, "exactly once", "competing leaders"),
     ];
+
     let mut misnamed = Vec::new();
     for (flaw, size, guarantee, check) in flaws {
         FLAW.set(flaw);
         let new_engine = |me, members: &[NodeId]| FlawedEngine(multi_paxos(me, members));
         let suite = || layer_suites::check_consensus(&[size], new_engine);
         let message = simulator::panic_message(&format!("{flaw:?}"), suite);
+
         let is_named = message.starts_with(guarantee) && message.contains(check);
         if !is_named || !message.contains("SYNOD_SEED=") {
             misnamed.push(format!("{flaw:?}: {message}"));
         }
     }
+
     assert!(misnamed.is_empty(), "{}", misnamed.join("\n\n"));
 }

@@ -26,6 +26,7 @@ impl RaftCore {
     pub(super) fn step_founding(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         let recovered = self.membership().cloned();
         let Some(founding) = &mut self.founding else { return };
+
         match input {
             Input::Wake => {
                 if let Some(membership) = recovered {

@@ -50,6 +50,7 @@ fn space_of_truncated_records_is_reused() {
     let open = |disk: SimDisk| RedbLog::open(Arc::new(disk)).unwrap();
     let mut log = open(disk.clone()).log;
     let mut last = 0;
+
     for round in 0..10 {
         // Small commits follow the truncation, because redb frees pages only in later ones.
         for len in [100_000; 20].into_iter().chain([1; 5]) {
@@ -60,12 +61,12 @@ fn space_of_truncated_records_is_reused() {
                 log.truncate_prefix(Lsn(last));
             }
         }
+
         let OpenedLog { first_lsn, records, .. } = open(disk.crash_image(round.into()));
-        assert_eq!(
-            (first_lsn.0 + records.len() as u64 - 1, records.last()),
-            (last, Some(&vec![round]))
-        );
+        assert_eq!(first_lsn.0 + records.len() as u64 - 1, last);
+        assert_eq!(records.last(), Some(&vec![round]));
     }
+
     let size = disk.open("log.redb").unwrap().size().unwrap();
     assert!(size < 10_000_000, "{size} bytes after 20 MB of records");
 }

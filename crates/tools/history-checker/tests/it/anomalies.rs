@@ -34,17 +34,21 @@ fn assert_detected(workload: Workload, inject: Injector) {
         let valid = generate_history(workload, seed);
         let report = check(&valid, CHECK_TIMEOUT);
         assert!(report.passed(), "seed {seed}: {report}");
+
         let Some(broken) = inject(&valid, &mut Rng::new(seed)) else { return };
         assert_ne!(valid, broken, "seed {seed}: the injection changed nothing");
+
         let report = check(&broken, CHECK_TIMEOUT);
         let Linearizability::Illegal(violation) = &report.linearizability else {
             panic!("seed {seed}: anomaly not detected: {report}");
         };
+
         if violation.counterexample.len() > MAX_COUNTEREXAMPLE_LEN {
             oversized.push(format!("seed {seed}: {report}"));
         }
         injected += 1;
     });
+
     // Shrinking is a heuristic, so 1% of the counterexamples may stay long.
     assert!(100 * oversized.len() <= injected, "long counterexamples: {oversized:#?}");
     assert!(

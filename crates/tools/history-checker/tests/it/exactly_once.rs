@@ -15,9 +15,11 @@ fn append_count_must_match_its_outcome() {
         append(3, "c]", Completion::Fail),
     ];
     let ops: Vec<&Operation> = ops.iter().collect();
+
     for valid in ["a]", "a]b]", "b]a]"] {
         assert_eq!(check_appends(valid.as_bytes(), b']', &ops), Ok(()), "{valid}");
     }
+
     for (invalid, reason) in [
         ("", "0 times"),
         ("b]", "0 times"),

@@ -73,6 +73,7 @@ fn malformed_line_is_reported_by_number() {
         assert!(good.contains(from), "{from}");
         good.replace(from, to)
     };
+
     let bad = [
         ("not JSON", "nonsense".into()),
         ("invalid base64", change("\"k\"", "{\"b64\":\"?\"}")),
@@ -93,6 +94,7 @@ fn malformed_line_is_reported_by_number() {
         ("invalid step kind", change("\"delete\"", "\"txn\",\"ops\":[[\"x\",\"k\",1]]")),
         ("a header after line 1", "{\"synod_history\":1}".into()),
     ];
+
     for (case, line) in bad {
         let text = format!("{good}\n{line}\n{good}\n");
         match read(text.as_bytes()) {
@@ -100,6 +102,7 @@ fn malformed_line_is_reported_by_number() {
             other => panic!("{case}: {other:?}"),
         }
     }
+
     let newer = read("{\"synod_history\":2}\n".as_bytes()).expect_err("unsupported version");
     assert!(newer.to_string().contains("format 2"), "{newer}");
 }
@@ -119,12 +122,11 @@ fn corrupt_input_never_causes_panic() {
                 _ => bytes.truncate(index.max(4)),
             }
         }
+
         if let Ok(history) = read(bytes.as_slice()) {
             let limit = std::time::Duration::from_secs(60);
-            assert!(
-                history.operations.len()
-                    >= history_checker::check(&history.operations, limit).counts.ok
-            );
+            let report = history_checker::check(&history.operations, limit);
+            assert!(history.operations.len() >= report.counts.ok);
         }
     });
 }

@@ -100,6 +100,7 @@ impl Register {
             }
             Invocation::Txn { .. } => unreachable!("the generator creates no transactions"),
         }
+
         self.version += 1;
         let swapped = matches!(action, Invocation::Cas { .. });
         let result = if swapped { ReturnValue::Swapped(true) } else { ReturnValue::Done };
@@ -113,6 +114,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
     let mut rng = Rng::new(seed);
     let mut registers: BTreeMap<usize, Register> = BTreeMap::new();
     let mut last_read: BTreeMap<usize, Option<ByteString>> = BTreeMap::new();
+
     let mut clients: Vec<Option<PendingOperation>> = (0..workload.clients).map(|_| None).collect();
     // Abandoned requests that the store has not applied yet.
     let mut delayed: Vec<Invocation> = Vec::new();
@@ -121,12 +123,15 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
     let mut next_client_id = workload.clients as u64;
     let mut clock = 0u64;
     let mut client_ids: Vec<u64> = (0..workload.clients as u64).collect();
+
     while invoked < workload.operations || clients.iter().any(Option::is_some) {
         clock += rng.below(3) as u64;
+
         if rng.below(20) == 0 && !delayed.is_empty() {
             let action = delayed.swap_remove(rng.below(delayed.len()));
             registers.entry(key_of(&action)).or_default().apply(&action);
         }
+
         let index = rng.below(workload.clients);
         // Advance one client by one step: call, abandon, apply or return.
         match clients[index].take() {
@@ -156,10 +161,12 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
             }
             Some(PendingOperation { operation, result: Some(Applied { value, version }) }) => {
                 let finished = operation.completed(clock, value);
-                history.push(match version.filter(|_| workload.has_versions) {
-                    Some(version) => finished.with_version(version),
-                    None => finished,
-                });
+                match version {
+                    Some(version) if workload.has_versions => {
+                        history.push(finished.with_version(version));
+                    }
+                    _ => history.push(finished),
+                }
             }
         }
     }

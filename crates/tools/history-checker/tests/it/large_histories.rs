@@ -50,11 +50,13 @@ fn finds_one_wrong_read_among_many_clients() {
             ..Workload::ALL
         };
         let mut ops = generate_history(workload, 3);
+
         let has_read_value = |op: &&mut history_checker::Operation| {
             matches!(&op.outcome, Completion::Ok(history_checker::ReturnValue::Value(Some(_))))
         };
         let wrong = ops.iter_mut().filter(has_read_value).nth(100).expect("enough reads");
         wrong.outcome = Completion::Ok(history_checker::ReturnValue::Value(None));
+
         let report = check(&ops, CHECK_TIMEOUT);
         // With deletes in the workload, a missing value may be legal.
         if weights[3] == 0 {

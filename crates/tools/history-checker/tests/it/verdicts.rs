@@ -86,12 +86,14 @@ fn counterexample_omits_irrelevant_operations() {
     ops.push(put(1001, 91, end, "first").completed(end + 1, ReturnValue::Done));
     ops.push(put(1002, 92, end + 2, "second").completed(end + 3, ReturnValue::Done));
     ops.push(get(1003, 93, end + 4).completed(end + 5, returned("first")));
+
     // Move all operations to one key, so that shrinking has to discard the generated ones.
     for op in &mut ops {
         if let Invocation::Put { key, .. } | Invocation::Get { key } = &mut op.action {
             *key = b"k".to_vec();
         }
     }
+
     let report = check(&ops, CHECK_TIMEOUT);
     let Linearizability::Illegal(violation) = &report.linearizability else { panic!("{report}") };
     assert_eq!(

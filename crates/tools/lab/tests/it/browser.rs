@@ -138,6 +138,7 @@ fn keyboard_alone_answers_picks_and_causes_faults() {
     let Some(mut browser) = Browser::start() else { return };
     let lab = Lab::start(&["--run", "runs/05-election.txt"]);
     browser.open_lab(&lab.url, 1280, "light");
+
     browser.tab_to("#guide .primary");
     browser.press("Enter");
     browser.wait_for("$('#guide .choice:enabled')");
@@ -145,17 +146,21 @@ fn keyboard_alone_answers_picks_and_causes_faults() {
     browser.press("Enter");
     browser.wait_for("$('#guide .choice.no') && $('#guide .choice.yes')");
     browser.wait_for("$('#guide .reason').textContent.startsWith('After a crash')");
+
     browser.tab_to("#next button");
     browser.press("Enter");
     browser.wait_for("$('#event').textContent.includes('finishes a sync')");
+
     browser.tab_to(".node");
     browser.press("Enter");
     browser.press("Enter");
     browser.wait_for("$('.node.down')");
+
     browser.press("ArrowLeft");
     browser.wait_for("!$('.node.down')");
     browser.press("ArrowRight");
     browser.wait_for("$('.node.down')");
+
     browser.tab_to("#layers");
     browser.press("Enter");
     browser.press("ArrowDown");
@@ -173,6 +178,7 @@ fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
     let links = browser.evaluate("[...document.querySelectorAll('td a')].map(it => it.href)");
     let links: Vec<String> = serde_json::from_value(links).unwrap();
     assert!(!links.is_empty());
+
     for link in links {
         browser.navigate(&link);
         for (width, scheme) in [(400, "light"), (1280, "dark")] {
@@ -180,6 +186,7 @@ fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
             assert_eq!(browser.evaluate(LAYOUT_FAULTS), json!([]), "{link} at {width}");
         }
     }
+
     let folder = tempfile::tempdir().unwrap();
     let page = format!("file://{}", export("runs/05-election.txt", folder.path()));
     let earlier_requests = browser.requests.len();
@@ -197,6 +204,7 @@ fn run_links_to_the_next_run_and_its_chapter_and_hides_a_passed_question() {
     let lab = Lab::start(&["pbservice"]);
     let folder = Path::new("../../../docs/lab").canonicalize();
     let file = |name| format!("file://{}/{name}.html", folder.as_ref().unwrap().display());
+
     for (url, next_title, chapter) in [
         (lab.url.clone(), "Both servers lose power", "wal"),
         (file("03-two-primaries"), "Both servers lose power", "wal"),
@@ -206,8 +214,10 @@ fn run_links_to_the_next_run_and_its_chapter_and_hides_a_passed_question() {
         browser.click("#links a:last-child");
         browser
             .wait_for(&format!("document.querySelector('#title')?.innerText === '{next_title}'"));
+
         browser.evaluate("seek(state.frames.findIndex(it => it.guide?.choices.length) + 1)");
         assert_eq!(browser.evaluate("$('#guide').textContent"), "Continue");
+
         browser.click("#links a");
         let text = fs::read_to_string(format!("../../../docs/layers/{chapter}.md")).unwrap();
         let heading = text.lines().next().unwrap();

@@ -43,6 +43,7 @@ impl Browser {
             simulator::report_skipped("`chromium` is not installed");
             return None;
         }
+
         let profile = TempDir::new().unwrap();
         // Chromium reads from descriptor 3 and writes to 4. As root it starts only without a sandbox.
         let script = format!(
@@ -53,6 +54,7 @@ impl Browser {
         command.args(["-c", &script]).arg(profile.path());
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let input = child.stdin.take().unwrap();
+
         let (sender, output) = mpsc::channel();
         let messages = BufReader::new(child.stdout.take().unwrap()).split(0).map_while(Result::ok);
         thread::spawn(move || {
@@ -62,6 +64,7 @@ impl Browser {
                 }
             }
         });
+
         Some(Self {
             child,
             input,
@@ -89,6 +92,7 @@ impl Browser {
             call["sessionId"] = self.session.clone();
         }
         self.input.write_all(format!("{call}\0").as_bytes()).unwrap();
+
         loop {
             let mut message = self.output.recv_timeout(TIMEOUT).expect(method);
             match message["method"].as_str() {
@@ -97,8 +101,9 @@ impl Browser {
                     self.errors.push(message["params"].take());
                 }
                 Some("Network.requestWillBeSent") => {
-                    self.requests
-                        .extend(message["params"]["request"]["url"].as_str().map(String::from));
+                    if let Some(url) = message["params"]["request"]["url"].as_str() {
+                        self.requests.push(url.to_owned());
+                    }
                 }
                 _ => {}
             }

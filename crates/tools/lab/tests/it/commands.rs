@@ -21,6 +21,7 @@ fn random_command(rng: &mut Rng, frame: &Frame, actions: &[&str]) -> String {
     let pending = &frame.observation.pending;
     let node = nodes[any(nodes.len())].id;
     let peer = nodes[any(nodes.len())].id;
+
     match any(20) {
         0 => format!("crash {node}"),
         1 | 2 => format!("restart {node}"),
@@ -54,6 +55,7 @@ fn run_random_commands(layer: &str, actions: &[&str], seed: u64) {
     let mut rng = Rng::new(seed);
     let mut run = Run::default();
     let mut frames = run.execute(&format!("start {layer} seed={seed}")).unwrap();
+
     for round in 1..120 {
         if round % 20 == 0 {
             // The page sends this text with each command, and keeps its frames.
@@ -61,6 +63,7 @@ fn run_random_commands(layer: &str, actions: &[&str], seed: u64) {
             run = Run::default();
             run.execute(&text).unwrap();
         }
+
         let command = random_command(&mut rng, &frames[frames.len() - 1], actions);
         match run.execute(&command) {
             Ok(new) => frames.extend(new),
@@ -71,9 +74,11 @@ fn run_random_commands(layer: &str, actions: &[&str], seed: u64) {
                 assert!(reasons.iter().any(|reason| error.contains(reason)), "{error}");
             }
         }
+
         let violation = &frames[frames.len() - 1].violation;
         assert!(violation.is_none(), "{violation:?}\n{}", run.lines().join("\n"));
     }
+
     for frame in frames.iter().step_by(frames.len() / 5) {
         assert_eq!(last_frame(&text_up_to(&run, frame)).observation, frame.observation);
     }

@@ -431,6 +431,7 @@ impl<S: SystemUnderTest> World<S> {
             },
             _ => return,
         };
+
         observer.in_flight.insert(seq, SentMessage { sent_at: self.now, message });
     }
 

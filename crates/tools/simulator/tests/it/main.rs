@@ -201,6 +201,7 @@ fn records_that_pile_up_before_a_slow_disk_are_detected() {
             replies: 0,
             requests: 0,
         };
+
         match World::new(system, &nodes, plan).run(Duration::from_secs(5)) {
             Ok(()) => assert!(!is_detected, "60 MiB waited for the disk without a violation"),
             Err(violation) => assert!(

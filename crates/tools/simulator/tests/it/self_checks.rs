@@ -190,8 +190,10 @@ fn watchdog_reports_node_states_without_quiescence() {
 #[test]
 fn watchdog_stops_loop_at_single_instant() {
     struct Loop(AccumulatorSystem);
+
     impl SystemUnderTest for Loop {
         type Core = Accumulator;
+
         fn recover(
             &mut self,
             node: NodeId,
@@ -200,11 +202,15 @@ fn watchdog_stops_loop_at_single_instant() {
         ) -> Accumulator {
             self.0.recover(node, seed, records)
         }
+
         fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Accumulator>) {}
+
         fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Accumulator>) {}
+
         fn on_timer(&mut self, _: u64, io: &mut Io<Accumulator>) {
             io.set_timer(Duration::ZERO, 0);
         }
+
         fn check_action(
             &mut self,
             _: NodeId,
@@ -213,13 +219,16 @@ fn watchdog_stops_loop_at_single_instant() {
         ) -> CheckResult {
             Ok(())
         }
+
         fn check_invariants(&mut self, _: NodeId, _: &ClusterView<'_, Accumulator>) -> CheckResult {
             Ok(())
         }
+
         fn check_quiescent(&self, _: &ClusterView<'_, Accumulator>) -> CheckResult {
             Ok(())
         }
     }
+
     let system = AccumulatorSystem { defect: Defect::None, requests: 0, is_stuck: false };
     let mut world =
         World::new(Loop(system), &[NodeId(1)], FaultPlan::fault_free(1, Duration::from_secs(1)));

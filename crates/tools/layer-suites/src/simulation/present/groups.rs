@@ -161,6 +161,7 @@ impl<S: Service> Presenter<S> for Groups {
             (_, Some(Reply::Chunk(_))) => Label::new(Tone::Yes, "Snapshot").rule(rules::DOWNLOAD),
             _ => other(&message.debug_text()),
         };
+
         if label.details.is_empty() { label.details(message.debug_text()) } else { label }
     }
 
