@@ -74,20 +74,20 @@ fn disturb(world: &mut World<SimCluster>, rng: &mut Rng, leader: NodeId) {
     match rng.below(120) {
         0 => world.inject(&Fault::Pause(leader, Duration::from_millis(rng.range(50, 800)))),
         1 | 2 => {
-            world.inject(&Fault::Drift(leader, MAX_DRIFT));
+            world.inject(&Fault::Drift { node: leader, millis: MAX_DRIFT });
             world.inject(&Fault::Partition(vec![vec![leader], peers.clone()]));
             for peer in peers {
                 if !rng.chance(600) {
                     continue;
                 }
-                world.inject(&Fault::Drift(peer, 0));
+                world.inject(&Fault::Drift { node: peer, millis: 0 });
                 world.inject(&Fault::Crash(peer));
                 world.inject(&Fault::Restart(peer));
             }
         }
         3 | 4 => world.submit(leader, REQUEST_ID, LocalRequest::Transfer(peer).into()),
         5 | 6 => world.inject(&Fault::Heal),
-        7 => world.inject(&Fault::Drift(peer, rng.below(MAX_DRIFT.into()) as u32)),
+        7 => world.inject(&Fault::Drift { node: peer, millis: rng.below(MAX_DRIFT.into()) as u32 }),
         _ => {}
     }
 }
@@ -104,7 +104,7 @@ fn leases_and_transfers_survive_random_faults() {
         let nodes = cluster.nodes.clone();
         let mut plan = FaultPlan::random(seed, &nodes, Duration::from_secs(4));
         // The clock of a slow node is beyond the drift that leases tolerate.
-        plan.faults.retain(|(_, fault)| !matches!(fault, Fault::Slow(..)));
+        plan.faults.retain(|(_, fault)| !matches!(fault, Fault::Slow { .. }));
         let end = plan.fault_phase_end;
         let mut world = cluster.into_world(plan);
         world.start();

@@ -465,8 +465,8 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
                 scenario.inject(&Fault::Crash(node));
             } else {
                 for peer in (1..=5).map(NodeId) {
-                    scenario.inject(&Fault::Cut(node, peer));
-                    scenario.inject(&Fault::Cut(peer, node));
+                    scenario.inject(&Fault::Cut { from: node, to: peer });
+                    scenario.inject(&Fault::Cut { from: peer, to: node });
                 }
             }
         }

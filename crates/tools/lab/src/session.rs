@@ -366,14 +366,14 @@ impl<L: Layer> Session<L> {
             "lose-disk" => Fault::LoseDisk(arguments.node(&nodes)?),
             "pause" => Fault::Pause(arguments.node(&nodes)?, arguments.duration()?),
             "slow-disk" => Fault::SlowDisk(arguments.node(&nodes)?, arguments.duration()?),
-            "lossy" => Fault::Lossy(arguments.node(&nodes)?, 500),
+            "lossy" => Fault::Lossy { node: arguments.node(&nodes)?, rate: 500 },
             "reconnect" => Fault::Reconnect(arguments.node(&nodes)?),
             "heal" => Fault::Heal,
             "delay" => {
                 let from = arguments.node(&nodes)?;
                 let to = arguments.node(&nodes)?;
                 let delay = arguments.duration()?;
-                Fault::Delay(from, to, DurationRange::new(delay, delay))
+                Fault::Delay { from, to, range: DurationRange::new(delay, delay) }
             }
             "cut" => return cut_link(arguments, &nodes).map(Some),
             "isolate" => return isolate(arguments, &nodes).map(Some),
@@ -413,7 +413,7 @@ fn cut_link(arguments: &mut Arguments<'_>, nodes: &[NodeId]) -> Result<FaultComm
     let b = arguments.node(nodes)?;
     ensure!(a != b, "name two different nodes");
     Ok(FaultCommand {
-        faults: vec![Fault::Cut(a, b), Fault::Cut(b, a)],
+        faults: vec![Fault::Cut { from: a, to: b }, Fault::Cut { from: b, to: a }],
         sentence: format!("The link between {a} and {b} is cut."),
     })
 }
@@ -428,8 +428,8 @@ fn isolate(arguments: &mut Arguments<'_>, nodes: &[NodeId]) -> Result<FaultComma
     let mut faults = Vec::new();
     for &inside in &side {
         for &outside in nodes.iter().filter(|node| !side.contains(node)) {
-            faults.push(Fault::Cut(inside, outside));
-            faults.push(Fault::Cut(outside, inside));
+            faults.push(Fault::Cut { from: inside, to: outside });
+            faults.push(Fault::Cut { from: outside, to: inside });
         }
     }
 

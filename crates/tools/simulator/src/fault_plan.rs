@@ -115,21 +115,52 @@ pub enum Fault {
     Restart(NodeId),
     /// All nodes crash at the same time.
     CrashAll,
-    /// Messages from the first node to the second are dropped until `Heal`.
-    Cut(NodeId, NodeId),
+    /// Messages in one direction of a link are dropped until `Heal`.
+    Cut {
+        /// The sender.
+        from: NodeId,
+        /// The receiver.
+        to: NodeId,
+    },
     /// Requests to the node are dropped until `Heal`. Replies to its own calls still arrive.
     Deaf(NodeId),
-    /// Messages to and from the node are dropped at this rate, per mille, until `Heal`.
-    Lossy(NodeId, u64),
+    /// Some messages to and from a node are dropped until `Heal`.
+    Lossy {
+        /// The node that loses messages.
+        node: NodeId,
+        /// The chance that a message is dropped, per mille.
+        rate: u64,
+    },
     /// Messages between different groups are dropped until `Heal`. Replaces all earlier cuts.
     Partition(Vec<Vec<NodeId>>),
-    /// Messages from the first node to the second get a delay in this range until `Heal`.
-    Delay(NodeId, NodeId, DurationRange),
-    /// Messages from the first node to the second are held back at this rate, per mille, until `Heal`.
-    /// That includes those in flight.
-    Hold(NodeId, NodeId, u64),
-    /// Delivers this share, per mille, of the messages that the link holds back.
-    Release(NodeId, NodeId, u64),
+    /// Messages in one direction of a link are delayed until `Heal`.
+    Delay {
+        /// The sender.
+        from: NodeId,
+        /// The receiver.
+        to: NodeId,
+        /// The range from which each message's delay is drawn.
+        range: DurationRange,
+    },
+    /// Some messages in one direction of a link are held back until `Heal`. That includes messages
+    /// in flight.
+    Hold {
+        /// The sender.
+        from: NodeId,
+        /// The receiver.
+        to: NodeId,
+        /// The chance that a message is held back, per mille.
+        rate: u64,
+    },
+    /// Delivers some of the messages that a link holds back.
+    Release {
+        /// The sender.
+        from: NodeId,
+        /// The receiver.
+        to: NodeId,
+        /// The chance that a held message is delivered, per mille.
+        rate: u64,
+    },
     /// Ends all network faults. Messages that are still held back are lost.
     Heal,
     /// Restores all cut links to and from the node.
@@ -140,12 +171,22 @@ pub enum Fault {
     Resume(NodeId),
     /// For this duration, each sync of the node takes up to 1.5 seconds longer.
     SlowDisk(NodeId, Duration),
-    /// The node's processing, disk and clock slow down by this factor.
-    Slow(NodeId, u32),
+    /// A node's processing, disk and clock slow down.
+    Slow {
+        /// The slow node.
+        node: NodeId,
+        /// How many times slower the node runs.
+        factor: u32,
+    },
     /// Ends `Slow`. The node's clock stays behind.
     RestoreSpeed(NodeId),
-    /// From now on, a second on the node's clock takes this many milliseconds longer.
-    Drift(NodeId, u32),
+    /// From now on, a node's clock runs slow.
+    Drift {
+        /// The node that has the clock.
+        node: NodeId,
+        /// How many milliseconds longer a second on that clock takes.
+        millis: u32,
+    },
     /// The node crashes and loses access to its disk, so it refuses to restart.
     LoseDisk(NodeId),
     /// Ends `LoseDisk`. The disk's contents are intact.
@@ -159,17 +200,17 @@ impl fmt::Display for Fault {
             Self::Crash(node) => write!(f, "{node} loses power, and may lose unsynced records"),
             Self::Restart(node) => write!(f, "{node} is restarted"),
             Self::CrashAll => write!(f, "All nodes lose power"),
-            Self::Cut(from, to) => write!(f, "The link from {from} to {to} is cut"),
+            Self::Cut { from, to } => write!(f, "The link from {from} to {to} is cut"),
             Self::Deaf(node) => write!(f, "{node} receives no more requests, only replies"),
-            Self::Lossy(node, rate) => write!(f, "{node} loses {} % of its messages", rate / 10),
+            Self::Lossy { node, rate } => write!(f, "{node} loses {} % of its messages", rate / 10),
             Self::Partition(groups) => write!(f, "The network splits into {groups:?}"),
-            Self::Delay(from, to, DurationRange { min, .. }) => {
+            Self::Delay { from, to, range: DurationRange { min, .. } } => {
                 write!(f, "Messages from {from} to {to} take {min:?} or longer")
             }
-            Self::Hold(from, to, _) => {
+            Self::Hold { from, to, .. } => {
                 write!(f, "The link from {from} to {to} holds messages back")
             }
-            Self::Release(from, to, _) => {
+            Self::Release { from, to, .. } => {
                 write!(f, "The link from {from} to {to} releases messages")
             }
             Self::Heal => write!(f, "All links work again"),
@@ -177,9 +218,11 @@ impl fmt::Display for Fault {
             Self::Pause(node, duration) => write!(f, "{node} is paused for {duration:?}"),
             Self::Resume(node) => write!(f, "{node} resumes"),
             Self::SlowDisk(node, duration) => write!(f, "{node}'s disk is slow for {duration:?}"),
-            Self::Slow(node, factor) => write!(f, "{node} runs {factor} times slower"),
+            Self::Slow { node, factor } => write!(f, "{node} runs {factor} times slower"),
             Self::RestoreSpeed(node) => write!(f, "{node} runs at its usual speed"),
-            Self::Drift(node, rate) => write!(f, "{node}'s clock loses {rate} ms in each second"),
+            Self::Drift { node, millis } => {
+                write!(f, "{node}'s clock loses {millis} ms in each second")
+            }
             Self::LoseDisk(node) => write!(f, "{node} loses its disk, so it cannot start again"),
             Self::RestoreDisk(node) => write!(f, "{node} gets its disk back"),
         }
@@ -298,9 +341,9 @@ impl FaultPlan {
         let end = start.plus(rng.between(Duration::from_millis(100), duration / 2));
 
         let (fault, recovery) = match rng.below(16) {
-            0 => (Fault::Delay(node, peer, LONG_DELAY), Fault::Heal),
+            0 => (Fault::Delay { from: node, to: peer, range: LONG_DELAY }, Fault::Heal),
             1 => (Fault::Deaf(node), Fault::Heal),
-            2 => (Fault::Slow(node, SLOWDOWN), Fault::RestoreSpeed(node)),
+            2 => (Fault::Slow { node, factor: SLOWDOWN }, Fault::RestoreSpeed(node)),
             3 => {
                 self.faults.push((end, Fault::RestoreDisk(node)));
                 // This restart must be refused, because the disk is still missing.
@@ -326,8 +369,8 @@ impl FaultPlan {
             let cut_at = start.plus(rng.between(Duration::ZERO, half));
             let reconnect_at = start.plus(half + rng.between(Duration::ZERO, half));
             for peer in nodes.iter().filter(|peer| *peer != node) {
-                self.faults.push((cut_at, Fault::Cut(*node, *peer)));
-                self.faults.push((cut_at, Fault::Cut(*peer, *node)));
+                self.faults.push((cut_at, Fault::Cut { from: *node, to: *peer }));
+                self.faults.push((cut_at, Fault::Cut { from: *peer, to: *node }));
             }
             self.faults.push((reconnect_at, Fault::Reconnect(*node)));
         }
@@ -369,9 +412,9 @@ impl FaultPlan {
             }
             CUT => {
                 let peer = random_node(rng, nodes);
-                self.faults.push((start, Fault::Cut(node, peer)));
+                self.faults.push((start, Fault::Cut { from: node, to: peer }));
                 if rng.chance(400) {
-                    self.faults.push((start, Fault::Cut(peer, node)));
+                    self.faults.push((start, Fault::Cut { from: peer, to: node }));
                 }
                 self.faults.push((end, Fault::Heal));
             }

@@ -92,7 +92,7 @@ fn replace_primary_during_get(
     // Even seeds cut the link in both directions. Odd seeds drop only the pings.
     match seed % 2 {
         0 => cluster.cut_link(1, 0),
-        _ => cluster.inject(Fault::Cut(NodeId(1), NodeId(0))),
+        _ => cluster.inject(Fault::Cut { from: NodeId(1), to: NodeId(0) }),
     }
     let start = cluster.world.now();
     let delay = Duration::from_secs(delay_secs);
@@ -184,7 +184,7 @@ fn slow_primary_is_replaced_without_stale_reads() {
         }
 
         cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(100)));
-        cluster.inject(Fault::Slow(NodeId(1), SLOWDOWN));
+        cluster.inject(Fault::Slow { node: NodeId(1), factor: SLOWDOWN });
         let start = cluster.world.now();
         let mut number = 0;
         while cluster.world.now().since(start) < Duration::from_secs(4) {
@@ -284,7 +284,7 @@ fn appends_apply_exactly_once_on_lossy_links() {
         let mut cluster = paired_cluster(2, seed, seed % 3 == 0);
         if seed % 3 > 0 {
             let node = NodeId(if seed % 3 == 1 { 2 } else { 1 });
-            cluster.inject(Fault::Lossy(node, 200));
+            cluster.inject(Fault::Lossy { node, rate: 200 });
             cluster.world.system.clients.loss_by_node.insert(node, 200);
         }
         let client = cluster.add_client();

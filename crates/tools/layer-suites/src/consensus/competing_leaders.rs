@@ -204,7 +204,7 @@ impl<E: ConsensusEngine> Adversary<E> {
             for &to in &self.nodes {
                 let is_open = connected.contains(&from) && connected.contains(&to);
                 let rate = if is_open { self.rates.hold } else { ALL };
-                self.cluster.inject(Fault::Hold(from, to, rate));
+                self.cluster.inject(Fault::Hold { from, to, rate });
             }
         }
 
@@ -231,7 +231,7 @@ impl<E: ConsensusEngine> Adversary<E> {
         let peer = self.draw(1, &[leader])[0];
         self.connect(vec![leader, peer], Others::Pause);
         if self.rng.chance(500) {
-            self.cluster.inject(Fault::Hold(peer, leader, ALL));
+            self.cluster.inject(Fault::Hold { from: peer, to: leader, rate: ALL });
         }
         let crashes = self.rng.chance(self.rates.restart);
         if crashes {
@@ -260,7 +260,7 @@ impl<E: ConsensusEngine> Adversary<E> {
         let message_rate = [400, ALL][self.rng.below(2) as usize];
         for &from in &self.nodes {
             if self.rng.chance(link_rate) {
-                self.cluster.inject(Fault::Release(from, node, message_rate));
+                self.cluster.inject(Fault::Release { from, to: node, rate: message_rate });
             }
         }
     }
@@ -327,7 +327,7 @@ impl<E: ConsensusEngine> Adversary<E> {
                 // Replies to this member's earlier terms are most dangerous now.
                 if self.rng.chance(800) {
                     for &from in &self.nodes {
-                        self.cluster.inject(Fault::Release(from, node, ALL));
+                        self.cluster.inject(Fault::Release { from, to: node, rate: ALL });
                     }
                 }
                 self.send_requests(node);

@@ -139,8 +139,8 @@ pub fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
 #[cfg(feature = "paxosrsm")]
 pub fn with_drift(mut plan: FaultPlan) -> FaultPlan {
     for (_, fault) in &mut plan.faults {
-        if let Fault::Slow(node, _) = *fault {
-            *fault = Fault::Drift(node, 10 * paxos::core::MAX_CLOCK_DRIFT_PERCENT);
+        if let Fault::Slow { node, .. } = *fault {
+            *fault = Fault::Drift { node, millis: 10 * paxos::core::MAX_CLOCK_DRIFT_PERCENT };
         }
     }
     plan

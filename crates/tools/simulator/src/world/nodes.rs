@@ -304,24 +304,24 @@ impl<S: SystemUnderTest> World<S> {
                     self.crash(node);
                 }
             }
-            Fault::Cut(from, to) => {
+            Fault::Cut { from, to } => {
                 self.cuts.insert((*from, *to));
             }
             Fault::Partition(groups) => self.partition(groups),
             Fault::Deaf(node) => {
                 self.deaf.insert(*node);
             }
-            Fault::Lossy(node, loss) => {
-                self.lossy.insert(*node, *loss);
+            Fault::Lossy { node, rate } => {
+                self.lossy.insert(*node, *rate);
             }
-            Fault::Delay(from, to, range) => {
+            Fault::Delay { from, to, range } => {
                 self.delayed.insert((*from, *to), *range);
             }
-            Fault::Hold(from, to, rate) => {
+            Fault::Hold { from, to, rate } => {
                 let none_yet = HeldMessages { rate: 0, messages: Vec::new() };
                 self.held.entry((*from, *to)).or_insert(none_yet).rate = *rate;
             }
-            Fault::Release(from, to, rate) => self.release((*from, *to), *rate),
+            Fault::Release { from, to, rate } => self.release((*from, *to), *rate),
             Fault::Heal => {
                 self.held.clear();
                 self.cuts.clear();
@@ -342,9 +342,9 @@ impl<S: SystemUnderTest> World<S> {
                     state.slow_disk_until = self.now.plus(*duration);
                 }
             }
-            Fault::Slow(node, slowdown) => self.set_slowdown(*node, (*slowdown).max(1)),
+            Fault::Slow { node, factor } => self.set_slowdown(*node, (*factor).max(1)),
             Fault::RestoreSpeed(node) => self.restore_speed(*node),
-            Fault::Drift(node, drift) => self.set_drift(*node, *drift),
+            Fault::Drift { node, millis } => self.set_drift(*node, *millis),
             Fault::LoseDisk(node) => {
                 self.crash(*node);
                 if let Some(state) = self.nodes.get_mut(node) {

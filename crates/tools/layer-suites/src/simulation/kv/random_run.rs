@@ -112,7 +112,10 @@ fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
         let end = start.plus(duration);
         match rng.below(kind_count) {
             0 => plan.faults.push((start, Fault::Pause(node, duration))),
-            1 => plan.faults.extend([(start, Fault::Cut(node, peer)), (end, Fault::Heal)]),
+            1 => {
+                plan.faults.push((start, Fault::Cut { from: node, to: peer }));
+                plan.faults.push((end, Fault::Heal));
+            }
             2 => {
                 let partition = Fault::Partition(random_partition(&mut rng, &nodes));
                 plan.faults.extend([(start, partition), (end, Fault::Heal)]);

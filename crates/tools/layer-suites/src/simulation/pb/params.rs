@@ -131,10 +131,10 @@ struct Episode {
 impl Episode {
     /// Cuts a link for the time of this episode.
     fn cut(&self, from: NodeId, to: NodeId, plan: &mut FaultPlan) {
-        plan.faults.push((self.start, Fault::Cut(from, to)));
+        plan.faults.push((self.start, Fault::Cut { from, to }));
         plan.faults.push((self.end, Fault::Heal));
         if self.is_bidirectional {
-            plan.faults.push((self.start, Fault::Cut(to, from)));
+            plan.faults.push((self.start, Fault::Cut { from: to, to: from }));
         }
     }
 }
@@ -212,7 +212,7 @@ fn add_fault(rng: &mut Rng, episode: Episode, nodes: &[NodeId], plan: &mut Fault
                 // Also delay forwards and their replies, so that they may span a view change.
                 let max_delay = Duration::from_millis(20 << rng.below(5));
                 let range = DurationRange::new(max_delay / 4, max_delay);
-                let slow = |from, to| (start, Fault::Delay(from, to, range));
+                let slow = |from, to| (start, Fault::Delay { from, to, range });
                 plan.faults.extend([slow(server, peer), slow(peer, server)]);
             }
         }
@@ -227,7 +227,7 @@ fn add_fault(rng: &mut Rng, episode: Episode, nodes: &[NodeId], plan: &mut Fault
         }
         FaultKind::Pause => plan.faults.push((start, Fault::Pause(server, end.since(start)))),
         FaultKind::SlowServer => {
-            plan.faults.push((start, Fault::Slow(server, SLOWDOWN)));
+            plan.faults.push((start, Fault::Slow { node: server, factor: SLOWDOWN }));
             plan.faults.push((end, Fault::RestoreSpeed(server)));
         }
         FaultKind::SlowDisk => plan.faults.push((start, Fault::SlowDisk(server, end.since(start)))),
@@ -247,7 +247,7 @@ fn add_fault(rng: &mut Rng, episode: Episode, nodes: &[NodeId], plan: &mut Fault
             // after it has become the backup again.
             let end =
                 start.plus(rng.between(Duration::from_millis(1100), Duration::from_millis(2200)));
-            plan.faults.push((start, Fault::Delay(server, peer, LONG_DELAY)));
+            plan.faults.push((start, Fault::Delay { from: server, to: peer, range: LONG_DELAY }));
             plan.faults.push((end, Fault::Heal));
         }
         FaultKind::CutAndCrashPeer => {

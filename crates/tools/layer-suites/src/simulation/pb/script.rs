@@ -37,8 +37,8 @@ impl PbCluster {
 
     /// Cuts the link between two nodes in both directions.
     pub fn cut_link(&mut self, a: u16, b: u16) {
-        self.inject(Fault::Cut(NodeId(a), NodeId(b)));
-        self.inject(Fault::Cut(NodeId(b), NodeId(a)));
+        self.inject(Fault::Cut { from: NodeId(a), to: NodeId(b) });
+        self.inject(Fault::Cut { from: NodeId(b), to: NodeId(a) });
     }
 
     /// Returns the state of the view service, or `None` if it is down.

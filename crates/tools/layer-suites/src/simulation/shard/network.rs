@@ -245,7 +245,9 @@ impl ShardedStore {
             match fault {
                 Fault::Heal => is_cut = false,
                 Fault::Reconnect(node) if *node == from || *node == to => is_cut = false,
-                Fault::Cut(source, target) if *source == from && *target == to => is_cut = true,
+                Fault::Cut { from: source, to: target } if *source == from && *target == to => {
+                    is_cut = true;
+                }
                 Fault::Deaf(node) if *node == to => is_cut = true,
                 Fault::Partition(sides) => {
                     let are_together =
