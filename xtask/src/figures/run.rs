@@ -131,7 +131,7 @@ impl Page {
 
         // Two kinds of messages are never in flight: those over a cut link, and a wrong reply at
         // which the run ends.
-        let invariant = frame.violation["invariant"][0].as_str();
+        let invariant = frame.violation["invariant"]["name"].as_str();
         let sent =
             sent(&frame.event).into_iter().filter(|message| message.is_lost || invariant.is_some());
         rows.extend(sent.map(Row::Message));

@@ -72,7 +72,7 @@ const Panels = (() => {
   }
 
   function drawViolation({ violation, event }, mutant) {
-    const [name, meaning] = violation?.invariant ?? [];
+    const { name, meaning } = violation?.invariant ?? {};
     show("#violation", violation && [
       heading(name ? `✗ Invariant violated: ${name}` : "✗ The run has failed"),
       name && html("p", { class: "sentence" }, `This must always hold: ${meaning}.`),

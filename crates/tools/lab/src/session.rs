@@ -77,19 +77,31 @@ impl Choice {
 /// A violated invariant, or a panic.
 #[derive(Clone, Debug, Serialize)]
 pub struct Violation {
-    /// The invariant's name and what it requires, unless this is another failure.
-    pub invariant: Option<(String, String)>,
+    /// The violated invariant, unless this is another failure.
+    pub invariant: Option<Invariant>,
     /// The checker's words.
     pub message: String,
     /// The words of the run's `cause` command.
     pub cause: Option<String>,
 }
 
+/// An invariant, as the reference on testing lists it.
+#[derive(Clone, Debug, Serialize)]
+pub struct Invariant {
+    /// The name, with which the checker's message begins.
+    pub name: String,
+    /// What the invariant requires.
+    pub meaning: String,
+}
+
 impl Violation {
     pub(crate) fn new(message: String) -> Self {
         let name = message.split(':').next().unwrap_or_default();
         let row = INVARIANTS.lines().find_map(|row| row.strip_prefix(&format!("| {name} | ")));
-        let invariant = row.map(|row| (name.to_owned(), row.trim_end_matches(" |").to_owned()));
+        let invariant = row.map(|row| Invariant {
+            name: name.to_owned(),
+            meaning: row.trim_end_matches(" |").to_owned(),
+        });
         Self { invariant, message, cause: None }
     }
 }

@@ -57,7 +57,8 @@ fn recording_ends_with_the_event_that_fails() {
     );
     assert!(sentences[sentences.len() - 1].starts_with("n1 finishes a sync"), "{sentences:?}");
     let page = lab::export("failed", recording, Assets::Inline);
-    assert!(page.contains(r#""invariant":["agreement","all nodes decide"#));
+    assert!(page.contains(r#""invariant":{"meaning":"all nodes decide"#));
+    assert!(page.contains(r#""name":"agreement"}"#));
 }
 
 #[test]
