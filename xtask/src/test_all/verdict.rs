@@ -18,8 +18,14 @@ pub(super) struct Row {
     failed: Vec<String>,
     /// The number of skipped tests for each reason.
     skipped: BTreeMap<String, usize>,
-    /// The running time and the name of each test.
-    times: Vec<(Duration, String)>,
+    times: Vec<TestTime>,
+}
+
+/// How long a test has run.
+#[derive(Debug)]
+struct TestTime {
+    name: String,
+    elapsed: Duration,
 }
 
 impl Row {
@@ -72,14 +78,14 @@ impl Row {
             let end = output.status.map_or("timeout".to_owned(), |status| status.to_string());
             self.fail(format!("{name} (ended early: {end})"));
         }
-        self.times.push((output.elapsed, name.to_owned()));
+        self.times.push(TestTime { name: name.to_owned(), elapsed: output.elapsed });
     }
 }
 
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [passed, failed, skipped] = self.counts();
-        let seconds = self.times.iter().map(|(time, _)| time).sum::<Duration>().as_secs_f64();
+        let seconds = self.times.iter().map(|test| test.elapsed).sum::<Duration>().as_secs_f64();
         let cells = format!("{:16}{passed:8}{failed:8}{skipped:9}{seconds:9.1}", self.name);
         let failures = self.failed.iter().map(|test| format!("  FAILED: {test}"));
         let reasons = self.skipped.iter().map(|(why, count)| format!("  {count} skipped: {why}"));
@@ -127,7 +133,7 @@ pub(super) fn table(rows: &[Row], layers: usize, depth: Depth) -> String {
 pub(super) fn slowest(rows: &[Row]) -> String {
     let mut tests = Vec::new();
     for row in rows {
-        tests.extend(row.times.iter().map(|(time, test)| (time, &row.name, test)));
+        tests.extend(row.times.iter().map(|test| (test.elapsed, &row.name, &test.name)));
     }
     tests.sort();
     let mut text = "The slowest tests, which shared the cores with others:\n".to_owned();
@@ -179,7 +185,8 @@ To judge a change, with all seeds and 1 long tests: cargo xtask test-all --long
     fn slowest_tests_of_all_rows_are_named() {
         let mut rows = ["even", "odd"].map(Row::new);
         for secs in 0..=20 {
-            rows[secs as usize % 2].times.push((Duration::from_secs(secs), format!("t{secs}")));
+            let test = TestTime { name: format!("t{secs}"), elapsed: Duration::from_secs(secs) };
+            rows[secs as usize % 2].times.push(test);
         }
         let text = slowest(&rows);
         let lines: Vec<_> = text.lines().skip(1).collect();

@@ -22,16 +22,23 @@ struct Node<'a> {
     label: &'a [u8],
     /// Number of bytes from the root to this node.
     depth: u32,
-    /// The first byte of each child's label, and the child's index.
-    children: Vec<(u8, u32)>,
+    children: Vec<Child>,
     /// The subtree of this node has the preorder numbers `enter..exit`.
     enter: u32,
     exit: u32,
 }
 
+/// The edge from a node to one of its children.
+#[derive(Debug)]
+struct Child {
+    /// The first byte of the child's label.
+    first_byte: u8,
+    node: u32,
+}
+
 impl Node<'_> {
     fn child(&self, first: u8) -> Option<u32> {
-        self.children.iter().find(|(byte, _)| *byte == first).map(|(_, node)| *node)
+        self.children.iter().find(|child| child.first_byte == first).map(|child| child.node)
     }
 }
 
@@ -77,7 +84,7 @@ impl<'a> PrefixTree<'a> {
         let depth = self.nodes[parent as usize].depth + to_u32(label.len());
         let node = to_u32(self.nodes.len());
         self.nodes.push(Node { parent, label, depth, ..Node::default() });
-        self.nodes[parent as usize].children.push((label[0], node));
+        self.nodes[parent as usize].children.push(Child { first_byte: label[0], node });
     }
 
     /// Splits the edge into `lower` after `offset` bytes, and returns the new node.
@@ -85,7 +92,7 @@ impl<'a> PrefixTree<'a> {
         let middle = to_u32(self.nodes.len());
         let Node { parent, label, .. } = self.nodes[lower as usize];
         let depth = self.nodes[parent as usize].depth + to_u32(offset);
-        let children = vec![(label[offset], lower)];
+        let children = vec![Child { first_byte: label[offset], node: lower }];
         self.nodes.push(Node {
             parent,
             label: &label[..offset],
@@ -94,9 +101,9 @@ impl<'a> PrefixTree<'a> {
             ..Node::default()
         });
 
-        for (byte, child) in &mut self.nodes[parent as usize].children {
-            if *byte == label[0] {
-                *child = middle;
+        for child in &mut self.nodes[parent as usize].children {
+            if child.first_byte == label[0] {
+                child.node = middle;
             }
         }
         let lower = &mut self.nodes[lower as usize];
@@ -117,7 +124,7 @@ impl<'a> PrefixTree<'a> {
                 next += 1;
             }
             match current.children.get(visited) {
-                Some((_, child)) => stack.extend([(node, visited + 1), (*child, 0)]),
+                Some(child) => stack.extend([(node, visited + 1), (child.node, 0)]),
                 None => current.exit = next,
             }
         }

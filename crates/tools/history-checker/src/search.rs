@@ -397,6 +397,13 @@ impl<'p, 'a> Search<'p, 'a> {
     }
 }
 
+/// An operation of a partial linearization.
+struct Linearized {
+    index: u32,
+    /// The key's state before the operation, which an undo restores.
+    before: KeyState,
+}
+
 /// A partial linearization and the remaining operations, with support for undo.
 struct SearchState<'p, 'a> {
     problem: &'p Problem<'a>,
@@ -414,8 +421,8 @@ struct SearchState<'p, 'a> {
     state: KeyState,
     /// Sum of [`op_hash`] over the linearized operations.
     linearized_hash: u128,
-    /// Linearized operations in order, each with the state before it.
-    path: Vec<(u32, KeyState)>,
+    /// The linearized operations, in order.
+    path: Vec<Linearized>,
     /// Whether each operation has a result or version that depends on the order.
     is_constrained: Vec<bool>,
     /// Number of constrained operations that remain. The search succeeds at zero.
@@ -542,7 +549,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
 
     /// Appends operation `index` to the linearization, with `next` as the resulting state.
     fn linearize(&mut self, index: u32, next: KeyState) {
-        self.path.push((index, self.state));
+        self.path.push(Linearized { index, before: self.state });
         self.state = next;
         self.is_linearized[index as usize] = true;
         self.linearized_hash = self.linearized_hash.wrapping_add(op_hash(index));
@@ -558,7 +565,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
 
     /// Undoes the last `linearize`.
     fn undo(&mut self) {
-        let Some((index, before)) = self.path.pop() else { return };
+        let Some(Linearized { index, before }) = self.path.pop() else { return };
         self.state = before;
         self.is_linearized[index as usize] = false;
         self.linearized_hash = self.linearized_hash.wrapping_sub(op_hash(index));

@@ -38,8 +38,14 @@ pub fn timeline(history: &History, report: &CheckReport) -> String {
 struct Violation {
     /// The first line of the checker's message. The page lists the operations itself.
     reason: String,
-    /// Each operation's id, and a remark on its part in the violation.
-    operations: Vec<(u64, String)>,
+    operations: Vec<MarkedOperation>,
+}
+
+/// One of the operations of a [`Violation`].
+struct MarkedOperation {
+    id: u64,
+    /// The operation's part in the violation. May be empty.
+    remark: String,
 }
 
 impl Violation {
@@ -51,7 +57,10 @@ impl Violation {
                 ""
             }
         };
-        let operations = violation.counterexample.iter().map(|op| (op.id, remark(op.id).into()));
+        let operations = violation
+            .counterexample
+            .iter()
+            .map(|op| MarkedOperation { id: op.id, remark: remark(op.id).into() });
         let reason = violation.to_string().lines().next().unwrap_or_default().to_owned();
         Self { reason, operations: operations.collect() }
     }
@@ -65,15 +74,18 @@ impl Violation {
         }
 
         let pairs = txns.iter().zip(txns.iter().cycle().skip(1));
-        let operations = pairs.map(|(txn, next)| match txn.dependency {
-            Some(dependency) => (txn.id, format!("{} #{}", dependency.phrase(), next.id)),
-            None => (txn.id, String::new()),
+        let operations = pairs.map(|(txn, next)| {
+            let remark = match txn.dependency {
+                Some(dependency) => format!("{} #{}", dependency.phrase(), next.id),
+                None => String::new(),
+            };
+            MarkedOperation { id: txn.id, remark }
         });
         Self { reason, operations: operations.collect() }
     }
 
     fn to_json(&self) -> Value {
-        let operations = self.operations.iter().map(|(id, remark)| json!([id.to_string(), remark]));
+        let operations = self.operations.iter().map(|op| json!([op.id.to_string(), op.remark]));
         json!({"reason": self.reason, "operations": operations.collect::<Value>()})
     }
 }
@@ -91,7 +103,7 @@ fn page_data(history: &History, report: &CheckReport) -> Value {
         }
     };
 
-    let marked = violations.iter().flat_map(|violation| &violation.operations).map(|(id, _)| *id);
+    let marked = violations.iter().flat_map(|violation| &violation.operations).map(|op| op.id);
     let selected = select_operations(&history.operations, &marked.collect());
     let omitted = history.operations.len() - selected.len();
 

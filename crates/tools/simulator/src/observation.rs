@@ -175,6 +175,12 @@ impl Label {
         Self { rule: Some(rule), ..self }
     }
 
+    /// Marks the message as routine.
+    #[must_use]
+    pub fn routine(self) -> Self {
+        Self { is_routine: true, ..self }
+    }
+
     /// Marks the message as routine if `is_routine`.
     #[must_use]
     pub fn routine_if(self, is_routine: bool) -> Self {

@@ -183,6 +183,7 @@ pub struct World<S: SystemUnderTest> {
     lossy: BTreeMap<NodeId, u64>,
     /// The delay range of each delayed link.
     delayed: BTreeMap<(NodeId, NodeId), DurationRange>,
+    /// The messages that each link holds back. A link is a pair (sender, receiver).
     held: BTreeMap<(NodeId, NodeId), HeldMessages<S::Core>>,
     /// The time at which each link of slow hardware will have sent its queued messages.
     link_busy_until: BTreeMap<(NodeId, NodeId), Time>,

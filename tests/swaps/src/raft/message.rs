@@ -64,8 +64,15 @@ pub struct RaftMessage {
     reject: bool,
     reject_hint: u64,
     context: Bytes,
-    /// The term and data of the entries that follow `index`.
-    entries: Vec<(u64, Bytes)>,
+    /// The entries that follow `index`.
+    entries: Vec<SentEntry>,
+}
+
+/// A log entry in a message. Its index follows from its place in the message.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct SentEntry {
+    term: u64,
+    data: Bytes,
 }
 
 impl From<Message> for RaftMessage {
@@ -84,7 +91,11 @@ impl From<Message> for RaftMessage {
             reject,
             reject_hint,
             context: message.context,
-            entries: message.entries.into_iter().map(|entry| (entry.term, entry.data)).collect(),
+            entries: message
+                .entries
+                .into_iter()
+                .map(|entry| SentEntry { term: entry.term, data: entry.data })
+                .collect(),
         }
     }
 }
@@ -118,7 +129,7 @@ impl RaftMessage {
             reject,
             reject_hint,
             context: self.context,
-            entries: entries.map(|(index, (term, data))| entry(index, term, data)).collect(),
+            entries: entries.map(|(index, sent)| entry(index, sent.term, sent.data)).collect(),
             ..Message::default()
         };
         if is_snapshot {

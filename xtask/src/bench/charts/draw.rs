@@ -37,14 +37,26 @@ type Points = Vec<(f64, f64)>;
 #[derive(Default)]
 struct Curve {
     line: Points,
-    /// The x of each marker, and the y of each round there.
-    markers: Vec<(f64, Vec<f64>)>,
+    markers: Vec<Marker>,
+}
+
+/// A measured point of a curve.
+struct Marker {
+    x: f64,
+    /// The y of each round.
+    rounds: Vec<f64>,
 }
 
 /// A logarithmic axis from its first tick to its last.
 struct Axis<'a> {
     label: &'a str,
-    ticks: Vec<(f64, String)>,
+    ticks: Vec<Tick>,
+}
+
+/// A labeled value on an axis.
+struct Tick {
+    value: f64,
+    label: String,
 }
 
 impl<'a> Axis<'a> {
@@ -70,12 +82,13 @@ impl<'a> Axis<'a> {
             1e3.. => format!("{} k", (tick / 1e3) as f32),
             _ => (tick as f32).to_string(),
         };
-        Self { label, ticks: ticks.into_iter().map(|tick| (tick, text(tick))).collect() }
+        let ticks = ticks.into_iter().map(|value| Tick { value, label: text(value) }).collect();
+        Self { label, ticks }
     }
 
     /// Returns the pixel of `value`, if the axis runs from pixel `from` to pixel `to`.
     fn pixel(&self, value: f64, (from, to): (i32, i32)) -> i32 {
-        let (min, max) = range(self.ticks.iter().map(|(tick, _)| *tick));
+        let (min, max) = range(self.ticks.iter().map(|tick| tick.value));
         from + ((value / min).ln() / (max / min).ln() * f64::from(to - from)).round() as i32
     }
 }
@@ -144,7 +157,10 @@ impl Chart {
             Kind::Latency => {
                 let curves = sides.map(|side| tail(&rows[0][side])).collect::<Result<Vec<_>>>()?;
                 let ticks = PERCENTILES
-                    .map(|percentile| (rarity(percentile), percentile.to_string()))
+                    .map(|percentile| Tick {
+                        value: rarity(percentile),
+                        label: percentile.to_string(),
+                    })
                     .into();
                 Self::draw_plot(area, &series, &Axis { label: "percentile", ticks }, "ms", &curves)
             }
@@ -180,7 +196,7 @@ impl Chart {
         curves: &[Curve],
     ) -> Result<()> {
         let markers = curves.iter().flat_map(|curve| &curve.markers);
-        let y = Axis::covering(y_label, markers.flat_map(|(_, rounds)| rounds.iter().copied()));
+        let y = Axis::covering(y_label, markers.flat_map(|marker| marker.rounds.iter().copied()));
         let (width, height) = area.dim_in_pixel();
         let left = 76;
         let right = width as i32 - 30;
@@ -189,13 +205,13 @@ impl Chart {
         let pixel =
             |(x_value, y_value)| (x.pixel(x_value, (left, right)), y.pixel(y_value, (bottom, top)));
 
-        for (tick, label) in &x.ticks {
-            let at = x.pixel(*tick, (left, right));
+        for Tick { value, label } in &x.ticks {
+            let at = x.pixel(*value, (left, right));
             line(area, [(at, top), (at, bottom)], BLACK.mix(0.2).into())?;
             text(area, label, (at, bottom + 16), HPos::Center)?;
         }
-        for (tick, label) in &y.ticks {
-            let at = y.pixel(*tick, (bottom, top));
+        for Tick { value, label } in &y.ticks {
+            let at = y.pixel(*value, (bottom, top));
             line(area, [(left, at), (right, at)], BLACK.mix(0.2).into())?;
             text(area, label, (left - 10, at), HPos::Right)?;
         }
@@ -206,7 +222,7 @@ impl Chart {
 
         for (curve, series) in curves.iter().zip(series) {
             line(area, curve.line.iter().copied().map(pixel), stroke(series.meaning))?;
-            for (at, rounds) in &curve.markers {
+            for Marker { x: at, rounds } in &curve.markers {
                 let (min, max) = range(rounds.iter().copied());
                 line(area, [pixel((*at, min)), pixel((*at, max))], stroke(series.meaning))?;
                 marker(area, pixel((*at, median(rounds))), series.meaning)?;
@@ -260,7 +276,7 @@ fn rates(rows: &[&Value], series: &Series, flag: &str) -> Result<Curve> {
             _ => rounds(row, series.side, "per_second")?,
         };
         curve.line.push((x, median(&rates)));
-        curve.markers.push((x, rates));
+        curve.markers.push(Marker { x, rounds: rates });
     }
     Ok(curve)
 }
@@ -299,7 +315,7 @@ fn tail(rounds: &Value) -> Result<Curve> {
             .map(|step| ends[0] * (ends[1] / ends[0]).powf(f64::from(step) / f64::from(STEPS)))
     });
     let line = xs.map(|x| (x, latency(x))).collect();
-    Ok(Curve { line, markers: marked.map(|x| (x, vec![latency(x)])).into() })
+    Ok(Curve { line, markers: marked.map(|x| Marker { x, rounds: vec![latency(x)] }).into() })
 }
 
 #[cfg(test)]
@@ -313,7 +329,7 @@ mod tests {
         let first = json!([[1000, 4000], [2000, 3500], [9000, 20]]);
         let second = json!([[1000, 2000], [3000, 475], [90_000, 5]]);
         let curve = tail(&json!([{ "histogram_us": first }, { "histogram_us": second }]))?;
-        let latencies: Vec<_> = curve.markers.iter().map(|(_, latency)| latency[0]).collect();
+        let latencies: Vec<_> = curve.markers.iter().map(|marker| marker.rounds[0]).collect();
         assert_eq!(latencies, [1.0, 2.0, 3.0, 9.0]);
         assert_eq!(curve.line.last().map(|(_, latency)| *latency), Some(9.0));
         Ok(())
@@ -322,7 +338,7 @@ mod tests {
     #[test]
     fn axis_is_logarithmic_and_covers_its_values() {
         let axis = Axis::covering("", [0.6, 42.0]);
-        let labels: Vec<_> = axis.ticks.iter().map(|(_, label)| &label[..]).collect();
+        let labels: Vec<_> = axis.ticks.iter().map(|tick| tick.label.as_str()).collect();
         assert_eq!(labels, ["0.5", "1", "2", "5", "10", "20", "50"]);
         assert_eq!([0.5, 5.0, 50.0].map(|value| axis.pixel(value, (200, 0))), [200, 100, 0]);
     }

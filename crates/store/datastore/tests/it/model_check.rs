@@ -114,7 +114,7 @@ impl BackupWorld {
     fn is_refused(&self, action: &Action) -> bool {
         let groups = &self.world.groups;
         let request = match action {
-            Action::Deliver(sender, index) => &self.world.pending(*sender)[*index].request,
+            Action::Deliver { sender, index } => &self.world.pending(*sender)[*index].request,
             Action::Redeliver(request) => &**request,
             Action::Expire(group) => return groups[*group].is_paused(),
             Action::Resolve(_) => return groups.iter().any(|group| group.is_paused()),

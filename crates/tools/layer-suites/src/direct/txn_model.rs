@@ -61,11 +61,20 @@ pub enum Sender {
 #[derive(Clone, Debug)]
 pub enum Action {
     /// The sender's pending request with this index is answered.
-    Deliver(Sender, usize),
+    Deliver {
+        sender: Sender,
+        index: usize,
+    },
     /// The request times out. Combined with `Redeliver`, this models a lost reply.
-    Lose(Sender, usize),
+    Lose {
+        sender: Sender,
+        index: usize,
+    },
     /// The coordinator's prepare with this index gets this response, and no vote is logged.
-    Refuse(usize, Response),
+    Refuse {
+        index: usize,
+        response: Response,
+    },
     /// The coordinator's prepare with this index fails, and no copy of it was sent.
     FailToSend(usize),
     /// A copy of a command arrives, and the reply is dropped.
@@ -340,9 +349,9 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
         let mut actions: Vec<_> = self.sent.values().cloned().map(Action::Redeliver).collect();
         for sender in [Sender::Coordinator, Sender::Resolver] {
             for index in 0..self.pending(sender).len() {
-                actions.push(Action::Deliver(sender, index));
+                actions.push(Action::Deliver { sender, index });
                 if losses > 0 {
-                    actions.push(Action::Lose(sender, index));
+                    actions.push(Action::Lose { sender, index });
                 }
             }
         }
@@ -356,7 +365,7 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
             }
             if self.limits.refusals > 0 {
                 let refusals = [Response::ClockBehind(StartTimestamp(2)), Response::SessionFull];
-                actions.extend(refusals.map(|response| Action::Refuse(index, response)));
+                actions.extend(refusals.map(|response| Action::Refuse { index, response }));
             }
         }
         let mut candidates =
@@ -387,12 +396,12 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
     fn successor(&self, action: &Action) -> Self {
         let mut next = self.clone();
         match action {
-            Action::Deliver(sender, index) => next.complete(*sender, *index, None),
-            Action::Lose(sender, index) => {
+            Action::Deliver { sender, index } => next.complete(*sender, *index, None),
+            Action::Lose { sender, index } => {
                 next.limits.losses -= 1;
                 next.complete(*sender, *index, Some(RequestResult::Timeout));
             }
-            Action::Refuse(index, response) => {
+            Action::Refuse { index, response } => {
                 next.limits.refusals -= 1;
                 let refusal = RequestResult::Reply(ShardReply::Response(response.clone()));
                 next.complete(Sender::Coordinator, *index, Some(refusal));
@@ -436,9 +445,9 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
         };
 
         match action {
-            Action::Deliver(sender, index) => format!("{} arrives", pending(*sender, index)),
-            Action::Lose(sender, index) => format!("{} times out", pending(*sender, index)),
-            Action::Refuse(index, response) => {
+            Action::Deliver { sender, index } => format!("{} arrives", pending(*sender, index)),
+            Action::Lose { sender, index } => format!("{} times out", pending(*sender, index)),
+            Action::Refuse { index, response } => {
                 format!("{} gets {response:?}", pending(Sender::Coordinator, index))
             }
             Action::FailToSend(index) => {

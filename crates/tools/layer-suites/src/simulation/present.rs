@@ -41,7 +41,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 /// Labels a routine message by the name of its variant.
 pub(crate) fn other(debug_text: &str) -> Label {
     let name = debug_text.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-    Label::new(Tone::Request, name).routine_if(true)
+    Label::new(Tone::Request, name).routine()
 }
 
 pub(crate) fn value_text(value: Option<impl AsRef<[u8]>>) -> String {

@@ -270,7 +270,7 @@ impl ShardedStore {
                 self.record_new_maps(master.service());
                 Ok(())
             }
-            Machine::Group(_, group) => {
+            Machine::Group { group, .. } => {
                 let gid = gid_of(node);
                 self.migration_checker.check_transfers(gid, group.transfers())?;
 
@@ -450,7 +450,7 @@ impl SystemUnderTest for ShardedStore {
 fn describe_machine(machine: &Machine) -> String {
     let group = match machine {
         Machine::Master(master) => return format!("; {}", master.service().latest().num),
-        Machine::Group(_, group) => group,
+        Machine::Group { group, .. } => group,
     };
 
     let owned: Vec<String> =

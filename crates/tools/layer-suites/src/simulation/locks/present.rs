@@ -88,7 +88,7 @@ impl Service for LockService {
         let query = Query::decode(query)?;
         let label = match query {
             Query::Renew(_) => Label::new(Tone::Request, "renew").rule(rules::LEASE),
-            _ => Label::new(Tone::Request, "a long poll").routine_if(true),
+            _ => Label::new(Tone::Request, "a long poll").routine(),
         };
         Some(label.details(format!("{query:?}")))
     }

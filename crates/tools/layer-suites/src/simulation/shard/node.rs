@@ -46,25 +46,29 @@ const MASTER_TAG: u8 = u8::MAX;
 #[derive(Debug)]
 pub enum Machine {
     Master(Box<Sessions<ShardMaster>>),
-    /// The number of a group's [`Layer`], and its state.
-    Group(u8, Box<dyn AnyGroup>),
+    Group {
+        /// The number of the group's [`Layer`].
+        layer: u8,
+        group: Box<dyn AnyGroup>,
+    },
 }
 
 impl Machine {
     pub fn new_group(layer: Layer, gid: Gid, limits: &StoreLimits) -> Self {
-        Self::Group(layer as u8, (FACTORIES[layer as usize].new)(gid, limits))
+        let group = (FACTORIES[layer as usize].new)(gid, limits);
+        Self::Group { layer: layer as u8, group }
     }
 
     pub fn master(&self) -> Option<&ShardMaster> {
         match self {
             Self::Master(master) => Some(master.service()),
-            Self::Group(..) => None,
+            Self::Group { .. } => None,
         }
     }
 
     pub fn group(&self) -> Option<&dyn AnyGroup> {
         match self {
-            Self::Group(_, group) => Some(&**group),
+            Self::Group { group, .. } => Some(&**group),
             Self::Master(_) => None,
         }
     }
@@ -101,21 +105,21 @@ impl StateMachine for Machine {
     fn apply(&mut self, Raw(bytes): Raw) -> Raw {
         match self {
             Self::Master(master) => apply(&mut **master, &bytes),
-            Self::Group(_, group) => group.apply(&bytes),
+            Self::Group { group, .. } => group.apply(&bytes),
         }
     }
 
     fn cached_response(&self, Raw(bytes): &Raw) -> Option<Raw> {
         match self {
             Self::Master(master) => cached_response(&**master, bytes),
-            Self::Group(_, group) => group.cached_response(bytes),
+            Self::Group { group, .. } => group.cached_response(bytes),
         }
     }
 
     fn query(&self, Raw(bytes): Raw) -> Raw {
         match self {
             Self::Master(master) => query(&**master, &bytes),
-            Self::Group(_, group) => group.query(&bytes),
+            Self::Group { group, .. } => group.query(&bytes),
         }
     }
 
@@ -148,14 +152,14 @@ impl StateMachine for Machine {
     fn take_freed_bytes(&mut self) -> u64 {
         match self {
             Self::Master(master) => master.take_freed_bytes(),
-            Self::Group(_, group) => group.take_freed_bytes(),
+            Self::Group { group, .. } => group.take_freed_bytes(),
         }
     }
 
     fn snapshot(&self) -> LazySnapshot {
         let (tag, snapshot) = match self {
             Self::Master(master) => (MASTER_TAG, master.snapshot()),
-            Self::Group(layer, group) => (*layer, group.snapshot()),
+            Self::Group { layer, group } => (*layer, group.snapshot()),
         };
         LazySnapshot::new(move |output| output.write_all(&[tag])).chain(snapshot)
     }
@@ -166,7 +170,7 @@ impl StateMachine for Machine {
             return Some(Self::Master(Box::new(Sessions::read_snapshot(input)?)));
         }
         let factory = FACTORIES.get(usize::from(tag))?;
-        Some(Self::Group(tag, (factory.read_snapshot)(input)?))
+        Some(Self::Group { layer: tag, group: (factory.read_snapshot)(input)? })
     }
 }
 
