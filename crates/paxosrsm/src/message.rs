@@ -371,26 +371,13 @@ impl Immediate for Box<NodeStatus> {
     const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
 }
 
-/// The counters of a node's client connections. A status in JSON shows them as an array of two numbers.
+/// The counters of a node's client connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "(u64, u64)", into = "(u64, u64)")]
 pub struct ConnectionStats {
     /// The number of accepted connections.
     pub accepted: u64,
     /// The number of requests that failed validation.
     pub invalid_requests: u64,
-}
-
-impl From<(u64, u64)> for ConnectionStats {
-    fn from((accepted, invalid_requests): (u64, u64)) -> Self {
-        Self { accepted, invalid_requests }
-    }
-}
-
-impl From<ConnectionStats> for (u64, u64) {
-    fn from(stats: ConnectionStats) -> Self {
-        (stats.accepted, stats.invalid_requests)
-    }
 }
 
 /// The replicas of a group and their addresses, as one of them knows them.

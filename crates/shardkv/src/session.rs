@@ -201,7 +201,7 @@ pub struct ShardSessions<R> {
 }
 
 /// A part of a migrating session.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionItem<R> {
     /// The session's client.
     pub client: ClientId,
@@ -209,13 +209,6 @@ pub struct SessionItem<R> {
     pub closed: ClosedRequests,
     /// At most one stored response, with the sequence number of its request.
     pub response: Option<(SeqNum, R)>,
-}
-
-/// Leaves out the names of the fields, to keep traces and dumps of the log short.
-impl<R: fmt::Debug> fmt::Debug for SessionItem<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "({:?}, {:?}, {:?})", self.client, self.closed, self.response)
-    }
 }
 
 impl<R> Default for ShardSessions<R> {

@@ -34,20 +34,13 @@ pub enum NodeRecord {
 }
 
 /// An address that a node has taken from its configuration.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotedAddress {
     /// The configured address.
     pub address: String,
     /// The number of the membership in which the node has noted the address. A `Move` counts only if
     /// it is in a later membership.
     pub noted_in: u64,
-}
-
-/// Leaves out the names of the fields, to keep traces and dumps of the log short.
-impl fmt::Debug for NotedAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "({:?}, {})", self.address, self.noted_in)
-    }
 }
 
 /// Refuses a record with a slot beyond [`Slot::MAX`], with which recovery could overflow.
