@@ -57,27 +57,26 @@ impl ClusterFile {
     ///
     /// If the file is corrupt, has another owner, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, node: NodeId, id: DiskId) -> Result<Self, OpenError> {
-        Self::load(disk, node, Some(id))
+        let owner = Owner { node, disk: id };
+        let Some(file) = Self::peek(Arc::clone(&disk))? else {
+            return Ok(Self { disk, owner, contents: Mutex::new(None) });
+        };
+        if file.owner != owner {
+            return Err(file.wrong_owner(file.owner.describe(), owner.describe()));
+        }
+        Ok(file)
     }
 
-    /// Reads the file of `node`, if there is one, from a directory that may have lost its identity.
-    /// The file may belong to any disk, so use the result only for reading.
+    /// Reads the file, if there is one, from a directory that may have no identity. The file may have
+    /// any owner, so use the result only for reading.
     ///
     /// # Errors
     ///
-    /// If the file is corrupt, belongs to another node, or cannot be read.
-    pub fn open_without_identity(disk: Arc<dyn Disk>, node: NodeId) -> Result<Self, OpenError> {
-        Self::load(disk, node, None)
-    }
-
-    /// Reads the file, and checks that it belongs to `node`, and to the disk `id` if that is known.
-    fn load(disk: Arc<dyn Disk>, node: NodeId, id: Option<DiskId>) -> Result<Self, OpenError> {
+    /// If the file is corrupt or cannot be read.
+    pub fn peek(disk: Arc<dyn Disk>) -> Result<Option<Self>, OpenError> {
         let dir = disk.location();
         let bytes = match read_file(&*disk, CLUSTER_FILE) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let owner = Owner { node, disk: id.unwrap_or_default() };
-                return Ok(Self { disk, owner, contents: Mutex::new(None) });
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             result => result.map_err(OpenError::io(&dir, "read the cluster file"))?,
         };
 
@@ -89,17 +88,8 @@ impl ClusterFile {
             }
         };
 
-        let (found, contents): (Owner, Contents) = record::decode(body)?;
-        let owner = Owner { node, disk: id.unwrap_or(found.disk) };
-        if found != owner {
-            return Err(OpenError::WrongOwner {
-                dir,
-                file: CLUSTER_FILE.to_owned(),
-                found: found.describe(),
-                expected: owner.describe(),
-            });
-        }
-        Ok(Self { disk, owner, contents: Mutex::new(Some(contents)) })
+        let (owner, contents): (Owner, Contents) = record::decode(body)?;
+        Ok(Some(Self { disk, owner, contents: Mutex::new(Some(contents)) }))
     }
 
     /// Returns the cluster id, once it is saved.
@@ -158,6 +148,20 @@ impl ClusterFile {
     /// Saves that the group has removed this node, which never hosts that group again.
     pub fn note_removed(&self) -> io::Result<()> {
         self.update(|contents| contents.is_removed = true)
+    }
+
+    /// Checks that a file from [`peek`](Self::peek) belongs to `node`.
+    ///
+    /// # Errors
+    ///
+    /// [`OpenError::WrongOwner`].
+    pub fn check_node(&self, node: NodeId) -> Result<(), OpenError> {
+        if self.owner.node != node {
+            return Err(
+                self.wrong_owner(format!("node {}", self.owner.node), format!("node {node}"))
+            );
+        }
+        Ok(())
     }
 
     /// Checks that the file, if there is one, belongs to a replica of `group`.

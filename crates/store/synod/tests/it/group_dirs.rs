@@ -3,21 +3,21 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Stdio,
     sync::Arc,
 };
 
 use process_cluster::Topology;
 use protocol::{Gid, NodeId};
-use wal::{
-    NodeStorage, RealDisk,
-    directory::{ClusterFile, DiskIdentity},
-};
+use wal::{Disk, NodeStorage, RealDisk, directory::ClusterFile};
 
 use crate::harness::{
     BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES,
-    TestCluster, assert_fails, assert_ok, json_lines, wait_until,
+    TestCluster, assert_fails, assert_ok, eventually, json_lines, wait_until,
 };
 use crate::sharded::start_two_groups;
+
+const SNAPSHOT: &str = "snap-00000000000000000001";
 
 /// A stopped node in the directory `data`, which is the only member of its groups.
 struct Node {
@@ -53,9 +53,22 @@ impl Node {
         }
     }
 
+    /// Asserts that the node exits at its start. Fails in time if the node runs instead.
     #[track_caller]
     fn assert_refused(&self, groups: &str, message: &str) {
-        assert_fails(&self.host.run(&self.line(groups)), EXIT_ENVIRONMENT, message);
+        let mut command = self.host.command(&self.line(groups));
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let has_exited = eventually(&mut || child.try_wait().unwrap().is_some());
+        let _ = child.kill();
+        let output = child.wait_with_output().unwrap();
+
+        assert!(has_exited, "the node has started with --groups {groups}");
+        assert_fails(&output, EXIT_ENVIRONMENT, message);
+    }
+
+    /// Returns the names of the files in a subdirectory.
+    fn files(&self, name: &str) -> Vec<String> {
+        RealDisk::read_only(&self.path(name)).list().unwrap()
     }
 
     fn rename(&self, from: &str, to: &str) {
@@ -77,9 +90,7 @@ impl Node {
 }
 
 fn read_cluster_file(dir: &Path) -> ClusterFile {
-    let disk = Arc::new(RealDisk::read_only(dir));
-    let identity = DiskIdentity::peek(&*disk).unwrap();
-    ClusterFile::open(disk, identity.node, identity.disk).unwrap()
+    ClusterFile::peek(Arc::new(RealDisk::read_only(dir))).unwrap().expect("a cluster file")
 }
 
 #[test]
@@ -117,58 +128,112 @@ fn restart_must_list_every_group_that_has_data() {
 }
 
 #[test]
-fn lost_or_exchanged_subdirectory_is_refused() {
+fn node_that_has_lost_a_replica_starts_only_without_that_group() {
     let node = Node::with_two_groups();
-    node.rename("group-2", "saved");
-    for groups in ["1,2", "1"] {
-        node.assert_refused(groups, "must not vote");
-    }
+    node.rename("group-2/cluster", "saved");
+    node.assert_refused("1,2", "must not vote in group 2");
+    fs::remove_dir_all(node.path("group-2")).unwrap();
+    node.assert_refused("1,2", "must not vote in group 2");
     assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "group-2 is missing");
-    fs::create_dir(node.path("group-2")).unwrap();
-    node.assert_refused("1,2", "must not vote");
 
+    // The list is written again for the new group, and must not forget the lost one.
+    node.run_until_used("1,3", &[3]);
+    fs::create_dir(node.path("group-2")).unwrap();
+    node.assert_refused("1,2,3", "must not vote in group 2");
+}
+
+#[test]
+fn exchanged_subdirectories_are_refused() {
+    let node = Node::with_two_groups();
+    node.note_removed(2);
+    node.rename("group-2", "saved");
     node.rename("group-1", "group-2");
     node.rename("saved", "group-1");
+
     node.assert_refused("1,2", "belongs to group 2, not to group 1");
     assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "another group");
 }
 
 #[test]
-fn lost_or_damaged_small_file_is_refused() {
+fn damaged_lost_or_older_list_is_refused() {
     let node = Node::with_two_groups();
-    node.rename("group-2/cluster", "saved");
-    node.assert_refused("1", "no file cluster");
-    node.rename("saved", "group-2/cluster");
+    for damage in ["damage", ""] {
+        fs::write(node.path("groups"), damage).unwrap();
+        assert_fails(&node.host.run(&node.line("1,2")), EXIT_STORAGE, "not a list of groups");
+    }
 
-    fs::write(node.path("groups"), "damage").unwrap();
-    assert_fails(&node.host.run(&node.line("1,2")), EXIT_STORAGE, "not a list of groups");
+    fs::write(node.path("groups"), "1\n").unwrap();
+    node.assert_refused("1", "group-2 is not listed in the file groups: put this node's own");
+
     fs::remove_file(node.path("groups")).unwrap();
-    node.assert_refused("1,2", "no file groups");
+    node.assert_refused("1,2", "is not listed in the file groups: put this node's own");
     assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "no file groups");
 }
 
 #[test]
-fn removed_replica_is_deleted_unless_it_is_the_last() {
+fn removed_replica_keeps_only_its_cluster_file() {
     let node = Node::with_two_groups();
     node.note_removed(2);
     for groups in ["1", "1,2"] {
+        // The second time, the snapshot is what an interrupted deletion has left.
+        fs::write(node.path("group-2").join(SNAPSHOT), "").unwrap();
         node.run_until_used(groups, &[]);
-        assert!(!node.path("group-2").exists(), "--groups {groups}");
+        assert_eq!(node.files("group-2"), ["cluster"], "--groups {groups}");
     }
+    assert_eq!(json_lines(&node.host.run_ok("wal verify data -o json")).len(), 1);
+}
 
-    node.note_removed(1);
-    let snapshot = node.path("group-1/snap-00000000000000000001");
-    fs::write(&snapshot, "").unwrap();
-    assert_ok(&node.host.run(&node.line("1,2")));
-    assert!(snapshot.exists());
-    assert!(node.path("group-1/identity").exists());
+/// On a full disk, the other logs need that space to open.
+#[test]
+fn removed_replica_is_deleted_before_other_logs_are_opened() {
+    let node = Node::with_two_groups();
+    node.note_removed(2);
+    fs::remove_file(node.path("group-1/identity")).unwrap();
+
+    node.assert_refused("1,2", "no identity");
+    assert_eq!(node.files("group-2"), ["cluster"]);
 }
 
 #[test]
-fn empty_subdirectory_is_not_a_node() {
-    let node = Node { host: TestCluster::unstarted(Topology::Kv) };
-    fs::create_dir_all(node.path("group-1")).unwrap();
-    node.assert_refused("1", "holds no node yet");
+fn last_replica_keeps_its_files_until_the_node_has_another() {
+    let node = Node::with_two_groups();
+    node.note_removed(1);
+    node.note_removed(2);
+    let identity = node.path("group-1/identity");
+    assert_ok(&node.host.run(&node.line("1,2")));
+    assert_eq!(json_lines(&node.host.run_ok("wal verify data -o json")).len(), 2);
+
+    node.run_until_used("3", &[]);
+    assert!(identity.exists());
+    node.run_until_used("3", &[]);
+    assert!(!identity.exists());
+}
+
+#[test]
+fn node_without_its_list_does_not_create_a_lost_group_anew() {
+    let node = Node::with_two_groups();
+    fs::remove_file(node.path("groups")).unwrap();
+    fs::remove_file(node.path("service")).unwrap();
+    fs::remove_dir_all(node.path("group-2")).unwrap();
+
+    for groups in ["1,2", "1,2 --bootstrap", "2 --bootstrap"] {
+        node.assert_refused(groups, "put this node's own file groups back");
+        assert!(!node.path("group-2").exists(), "--groups {groups}");
+    }
+}
+
+#[test]
+fn wiped_node_does_not_start_as_a_new_one() {
+    let node = Node::with_two_groups();
+    for name in ["group-1", "group-2"] {
+        fs::remove_dir_all(node.path(name)).unwrap();
+        fs::create_dir(node.path(name)).unwrap();
+    }
+    node.assert_refused("3", "holds no node yet");
+    node.assert_refused("1,2 --bootstrap", "already holds a node (groups)");
+
+    fs::remove_file(node.path("groups")).unwrap();
+    node.assert_refused("1,2", "holds no node yet");
 }
 
 #[test]
@@ -176,64 +241,20 @@ fn bootstrap_accepts_only_empty_subdirectories() {
     let node = Node { host: TestCluster::unstarted(Topology::Kv) };
     fs::create_dir_all(node.path("group-1")).unwrap();
     node.init_subdirectory("group-2");
-    node.assert_refused("1 --bootstrap", "already holds a node (group-2)");
+    node.assert_refused("1 --bootstrap", "group-2 is not listed");
 
     fs::remove_dir_all(node.path("group-2")).unwrap();
     node.run_until_used("1 --bootstrap", &[]);
 }
 
 #[test]
-fn new_group_without_a_cluster_file_can_be_left_out_and_added_later() {
+fn interrupted_addition_of_a_group_is_repeated_once_its_subdirectory_is_deleted() {
     let node = Node::with_two_groups();
     node.init_subdirectory("group-3");
-    node.run_until_used("1,2", &[]);
-    assert_eq!(fs::read_to_string(node.path("groups")).unwrap(), "1\n2\n");
+    node.assert_refused("1,2,3", "was interrupted, delete that subdirectory");
 
+    fs::remove_dir_all(node.path("group-3")).unwrap();
     node.run_until_used("1,2,3", &[3]);
-}
-
-#[test]
-fn new_group_without_an_identity_does_not_stop_the_others() {
-    let node = Node::with_two_groups();
-    node.init_subdirectory("group-3");
-    fs::remove_file(node.path("group-3/identity")).unwrap();
-    node.assert_refused("1,2,3", "it is safe to delete");
-    node.run_until_used("1,2", &[]);
-
-    // A replica that has had records is not new, even if the list lacks it.
-    fs::write(node.path("groups"), "1\n").unwrap();
-    fs::remove_file(node.path("group-2/identity")).unwrap();
-    for groups in ["1", "1,2"] {
-        node.assert_refused(groups, "partially initialized");
-    }
-}
-
-#[test]
-fn list_alone_does_not_delete_a_replica() {
-    let node = Node::with_two_groups();
-    fs::write(node.path("groups"), "1\n2 removed\n").unwrap();
-    node.assert_refused("1,2", "has not been removed");
-    node.rename("group-2/identity", "saved");
-    node.assert_refused("1,2", "has not been removed");
-    node.rename("saved", "group-2/identity");
-
-    node.note_removed(2);
-    node.rename("group-2", "group-3");
-    fs::write(node.path("groups"), "1\n3 removed\n").unwrap();
-    node.assert_refused("1", "belongs to group 2, not to group 3");
-}
-
-#[test]
-fn interrupted_deletion_is_completed() {
-    for deleted in ["group-2/identity", "group-2/cluster"] {
-        let node = Node::with_two_groups();
-        node.note_removed(2);
-        fs::write(node.path("groups"), "1\n2 removed\n").unwrap();
-        fs::remove_file(node.path(deleted)).unwrap();
-
-        node.run_until_used("1,2", &[]);
-        assert!(!node.path("group-2").exists(), "without {deleted}");
-    }
 }
 
 #[test]

@@ -162,7 +162,7 @@ pub(crate) fn unwrapped(output: &Output) -> String {
 }
 
 /// Polls a condition until it holds. Returns `false` after [`TIMEOUT`].
-fn eventually(condition: &mut dyn FnMut() -> bool) -> bool {
+pub(crate) fn eventually(condition: &mut dyn FnMut() -> bool) -> bool {
     let start = Instant::now();
     while start.elapsed() < TIMEOUT {
         if condition() {
