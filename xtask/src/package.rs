@@ -144,9 +144,14 @@ fn crate_manifest(name: &str, original: &str, others: &[&str]) -> String {
 
 /// Finds documentation that names a file or one of the crates `others`, which no package has.
 fn outside_references(path: &str, text: &str, others: &[&str]) -> Vec<String> {
-    let names = others.iter().flat_map(|name| ["`", "::", " "].map(|end| format!("`{name}{end}")));
-    let paths = ["docs/", "tests/", "crates/", "../", "xtask"].map(str::to_owned);
-    let outside: Vec<_> = names.chain(paths).collect();
+    let mut outside = Vec::new();
+    for name in others {
+        outside.push(format!("`{name}`"));
+        outside.push(format!("`{name} "));
+        // A path in Rust has an underscore where the crate's name has a hyphen.
+        outside.push(format!("`{}::", name.replace('-', "_")));
+    }
+    outside.extend(["docs/", "tests/", "crates/", "../", "xtask"].map(str::to_owned));
 
     let mut findings = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -166,11 +171,13 @@ mod tests {
 
     #[test]
     fn docs_that_refer_outside_the_package_are_found() {
-        let count = |path, text| outside_references(path, text, &["simulator"]).len();
+        let count =
+            |path, text| outside_references(path, text, &["simulator", "layer-suites"]).len();
         assert_eq!(
             count("a.rs", "//! See `docs/a.md`.\n  /// As `simulator::run` or\n// `simulator` do."),
             3
         );
+        assert_eq!(count("a.rs", "/// As `layer_suites::run` does."), 1);
         assert_eq!(count("README.md", "[a](../a.md)"), 1);
         assert_eq!(count("a.rs", "/// See `simulate`.\nopen(\"tests/a\");"), 0);
     }
