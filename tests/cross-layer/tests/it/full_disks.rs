@@ -1,6 +1,6 @@
-//! Three key/value servers whose simulated disks fill up, in virtual time.
+//! Key/value servers whose simulated disks fill up, in virtual time.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::{Client, Connections, Store};
@@ -8,10 +8,11 @@ use net::{Addr, ClientError, MemoryNetwork, Network, RunningNode};
 use paxos::Tuning;
 use paxosrsm::{Builder, MultiPaxos, NodeAddrs, Server, server::ReplicaNode};
 use protocol::{Gid, NodeId};
-use shardmaster::ShardMaster;
-use wal::{NodeStorage, SimDisk, storage::SnapshotExecutor};
+use shardmaster::{Scheme, ShardMaster};
+use wal::{Disk, DiskFile, DiskUsage, NodeStorage, SimDisk, storage::SnapshotExecutor};
 
 const NODES: [u16; 3] = [1, 2, 3];
+const MASTER: u16 = 9;
 const SMALL_DISK_BYTES: u64 = 600 << 10;
 const UNLIMITED_BYTES: u64 = 1 << 40;
 const VALUE: Bytes = Bytes::from_static(&[7; 2000]);
@@ -32,7 +33,12 @@ fn builder(network: &Arc<dyn Network>, me: NodeId, members: &[u16]) -> Builder {
     })
 }
 
-fn open(disk: &SimDisk, me: NodeId, gid: Gid, quota_bytes: u64) -> NodeStorage {
+fn open(
+    disk: &(impl Disk + Clone + 'static),
+    me: NodeId,
+    gid: Gid,
+    quota_bytes: u64,
+) -> NodeStorage {
     let opened = NodeStorage::open_group(Arc::new(disk.clone()), me, gid, log_config());
     let snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
     NodeStorage { quota_bytes, snapshot_executor, ..opened.unwrap() }
@@ -49,6 +55,13 @@ async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<MultiPax
     (nodes, Client::new(Connections::new(network, addrs(&NODES), 1), 1))
 }
 
+async fn start_shardmaster(network: &Arc<dyn Network>, shards: u16) -> RunningNode {
+    let me = NodeId(MASTER);
+    let storage = open(&new_disk(MASTER, UNLIMITED_BYTES), me, Gid::NONE, UNLIMITED_BYTES);
+    let builder = builder(network, me, &[MASTER]).storage(storage);
+    shardmaster::server::open(builder, ShardMaster::new(Scheme::default(), shards)).await.unwrap()
+}
+
 /// Like [`start`], for one group of `datastore` with one shard.
 async fn start_datastore(
     disks: &[SimDisk],
@@ -56,14 +69,8 @@ async fn start_datastore(
 ) -> (Vec<RunningNode>, datastore::Client) {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let gid = Gid(1);
-    let me = NodeId(9);
-    let master = addrs(&[me.0]);
-    let storage = open(&new_disk(me.0, UNLIMITED_BYTES), me, Gid::NONE, UNLIMITED_BYTES);
-    let master_node = shardmaster::server::open(
-        builder(&network, me, &[me.0]).storage(storage),
-        ShardMaster::new(<_>::default(), 1),
-    );
-    let mut nodes = vec![master_node.await.unwrap()];
+    let master = addrs(&[MASTER]);
+    let mut nodes = vec![start_shardmaster(&network, 1).await];
     for (me, disk) in NODES.map(NodeId).into_iter().zip(disks) {
         let builder = builder(&network, me, &NODES).storage(open(disk, me, gid, quota_bytes));
         nodes.push(datastore::server::open(builder, master.clone()).await.unwrap().with_handle(()));
@@ -197,4 +204,117 @@ async fn full_node_keeps_its_reserve_if_majority_needs_it() {
 #[tokio::test(start_paused = true)]
 async fn quota_refuses_puts_until_keys_are_deleted() {
     fill_and_recover([UNLIMITED_BYTES; 3], 120_000).await;
+}
+
+/// One of several directories on a simulated disk, which share its free space.
+#[derive(Clone)]
+struct Subdirectory {
+    disk: SimDisk,
+    group: Gid,
+}
+
+impl Subdirectory {
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.group.0)
+    }
+
+    /// Returns the name of the file at `path`, if it is in this directory.
+    fn name(&self, path: &str) -> Option<String> {
+        path.strip_prefix(&self.path("")).map(str::to_owned)
+    }
+}
+
+impl Disk for Subdirectory {
+    fn location(&self) -> String {
+        self.path("")
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        Ok(self.disk.list()?.iter().filter_map(|path| self.name(path)).collect())
+    }
+
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.disk.open(&self.path(name))
+    }
+
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.disk.create(&self.path(name))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.disk.rename(&self.path(from), &self.path(to))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.disk.remove(&self.path(name))
+    }
+
+    fn sync_dir(&self) -> io::Result<()> {
+        self.disk.sync_dir()
+    }
+
+    fn usage(&self) -> Option<DiskUsage> {
+        let DiskUsage { free_bytes, files: all_files } = self.disk.usage()?;
+        let mut files = Vec::new();
+        for file in all_files {
+            if let Some(name) = self.name(&file.name) {
+                files.push(wal::FileUsage { name, len: file.len });
+            }
+        }
+        Some(DiskUsage { free_bytes, files })
+    }
+}
+
+/// Starts node 1 of a sharded store, as the only member of the group of each of `dirs`.
+async fn start_groups(network: &Arc<dyn Network>, dirs: &[Subdirectory]) -> shardkv::server::Node {
+    let me = NodeId(1);
+    let mut builder = builder(network, me, &[me.0]);
+    for dir in dirs {
+        builder = builder.storage(open(dir, me, dir.group, UNLIMITED_BYTES));
+    }
+    shardkv::server::open(builder, addrs(&[MASTER])).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn logs_that_fill_one_disk_each_keep_their_reserve() {
+    let disk = SimDisk::new();
+    disk.set_quota(Some(2 * SMALL_DISK_BYTES));
+    let dirs = [1, 2, 3, 4].map(|gid| Subdirectory { disk: disk.clone(), group: Gid(gid) });
+    for dir in &dirs {
+        wal::init(dir, protocol::DiskId(dir.group.0.into()), NodeId(1), &log_config()).unwrap();
+    }
+
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let _master = start_shardmaster(&network, 4).await;
+    let node = start_groups(&network, &dirs).await;
+    let store = shardkv::Connections::new(Arc::clone(&network), addrs(&[MASTER]), 1);
+    let mut master = shardmaster::Client::new(store.master().clone(), 1);
+    for dir in &dirs {
+        let group = store.identify(dir.group, addrs(&[1]), Duration::from_secs(60)).await.unwrap();
+        master.join(dir.group, group).await.unwrap();
+    }
+
+    let client = shardkv::Client::new(store, 1);
+    let mut count = 0;
+    let refusal = loop {
+        match client.put(key(count), VALUE).await {
+            Ok(_) => count += 1,
+            Err(error) => break error,
+        }
+    };
+    assert_eq!(refusal, shardkv::Error::NoSpace(NodeId(1)));
+    assert!(count >= 25, "the store was full after {count} values");
+    node.stop().await.expect("no log has failed");
+
+    // Each log needs space to open, and to log the deletes.
+    let node = start_groups(&network, &dirs).await;
+    for number in 0..count / 2 {
+        assert_eq!(client.delete(key(number)).await, Ok(true));
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    for number in 0..400 {
+        let overwritten = count / 2 + number % 8;
+        client.put(key(overwritten), VALUE).await.expect("the deletes have made room");
+    }
+    node.stop().await.expect("no log has failed");
 }
