@@ -303,7 +303,8 @@ async fn logs_that_fill_one_disk_each_keep_their_reserve() {
         }
     };
     assert_eq!(refusal, shardkv::Error::NoSpace(NodeId(1)));
-    assert!(count >= 25, "the store was full after {count} values");
+    // The four reserves take half of the disk. If only one of them counted, about 90 values would fit.
+    assert!((25..50).contains(&count), "the store was full after {count} values");
     node.stop().await.expect("no log has failed");
 
     // Each log needs space to open, and to log the deletes.
