@@ -70,6 +70,7 @@ pub fn check_log_on<M: Medium, L: Log>(open: impl Fn(&M) -> io::Result<OpenedLog
     for_seeds(M::SEEDS, FAIL_STOP, |rng| {
         check_crashes(&open, Truncations::AtRandom, &mut rng.fork(1));
     });
+    for_seeds(1, FAIL_STOP, |mut rng| check_recovered_records_survive(&open, &mut rng));
     for_seeds(1, FAIL_STOP, |mut rng| check_lost_files(&open, &mut rng));
 }
 
@@ -123,6 +124,36 @@ fn check_crashes<M: Medium, L: Log>(
     }
 
     model.recover(healthy(open(&medium)), None);
+}
+
+/// Kills the process at each disk operation of a write, and cuts the power right after the recovery.
+///
+/// The recovery can read records that were never synced, and must sync them before it returns them.
+/// Random runs rarely show that, because the next write usually syncs them too.
+fn check_recovered_records_survive<M: Medium, L: Log>(
+    open: &impl Fn(&M) -> io::Result<OpenedLog<L>>,
+    rng: &mut Rng,
+) {
+    for operations in 0..MAX_OPERATIONS {
+        let medium = M::default();
+        let mut model = Model::default();
+        let mut log = model.recover(healthy(open(&medium)), None);
+        medium.cut_after(operations);
+        let result = log.write(3, rng);
+        if !medium.is_cut() {
+            // The whole write takes fewer operations, so all of them have been tried.
+            healthy(result);
+            return;
+        }
+
+        let restarted = medium.restart(None);
+        drop(log);
+        let log = model.recover(healthy(open(&restarted)), None);
+        for _ in 0..CUTS {
+            let after_power_cut = restarted.restart(Some(rng.next_u64()));
+            log.model.clone().recover(healthy(open(&after_power_cut)), None);
+        }
+    }
 }
 
 /// Closes the log cleanly, so that a truncation is not lost by chance.
