@@ -213,11 +213,13 @@ impl Scan {
     /// Classifies the end of the last segment as clean, torn or corrupt, and extracts its records.
     ///
     /// `bytes` is the whole file, and its valid records end at `cursor`. They become `last_frames`.
-    /// Sets `torn_tail` if what follows [`was_written_for`] that place, unlike unused space.
+    /// The rest is either unused space or a torn record. Sets `torn_tail` in the second case, which
+    /// [`was_written_for`] recognizes.
     ///
     /// # Errors
     ///
-    /// The [`corruption_at`] the cursor, if a later record proves that its frame was durable.
+    /// The [`corruption_at`] the cursor, if a later record proves that its frame was durable. The
+    /// reason is "the record at byte N proves that it was durable".
     fn classify_tail(
         &mut self,
         bytes: &[u8],

@@ -8,7 +8,7 @@
 //! Each frame gets a *frame number*. It also carries the *durable mark*, the highest synced frame
 //! number, by which recovery tells corruption from a torn write.
 //!
-//! The oldest segment is released once all its records are truncated.
+//! The oldest segment is released once the truncation of all its records is durable.
 
 use std::collections::VecDeque;
 use std::io;
@@ -112,9 +112,9 @@ impl Writer {
 
     /// Writes and syncs the buffer, then reports its records as durable. Does nothing if it is empty.
     ///
-    /// Only a successful sync advances the durable mark and `durable_first_needed`, and leads to
-    /// [`consume_buffer`](Self::consume_buffer) and [`report_durable`](Self::report_durable). An
-    /// error is returned without a retry.
+    /// Only a successful sync advances `durable_mark` to `last_frame` and `durable_first_needed` to
+    /// `logged_first_needed`, and leads to [`consume_buffer`](Self::consume_buffer) and
+    /// [`report_durable`](Self::report_durable). An error is returned without a retry.
     fn flush(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
@@ -175,7 +175,8 @@ impl Writer {
     /// If `needs_mark` is set, syncs a [pending truncation](Self::buffer_truncation) and a
     /// [mark](Self::buffer_mark), clears the flag and releases the unneeded segments.
     ///
-    /// The mark covers all appended records, including those that are still in the buffer.
+    /// The mark covers all appended records, including those that are still in the buffer. It need
+    /// not cover the truncation, whose loss only brings old records back.
     fn try_flush_mark(&mut self) -> io::Result<()> {
         if !self.needs_mark {
             return Ok(());
@@ -363,8 +364,9 @@ impl Writer {
         }
     }
 
-    /// Releases segments to the pool, oldest first, up to the first that is current or has a needed
-    /// record. A segment's records end before the `first_lsn` of the following segment.
+    /// [Releases](SegmentPool::release) segments to the pool, oldest first, up to the first that is
+    /// current or has a needed record. A segment's records end before the `first_lsn` of the
+    /// following segment.
     ///
     /// Only a durable truncation counts. Otherwise recovery could expect a record whose segment was
     /// already recycled.
