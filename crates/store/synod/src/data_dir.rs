@@ -76,29 +76,20 @@ impl DataDir {
         self.earlier_files = None;
         self.new_dirs.clear();
     }
-
-    /// Deletes the log and the snapshots of a removed replica. Errors are ignored, because the next
-    /// start tries again.
-    pub(crate) fn delete_all_but_cluster_file(&self) {
-        self.delete_node_files_except(&[CLUSTER_FILE.to_owned()]);
-    }
-
-    fn delete_node_files_except(&self, kept: &[String]) {
-        let mut names = self.disk.list().unwrap_or_default();
-        names.retain(|name| is_node_file(name) && !kept.contains(name));
-        // The identity goes first, so that a node cannot start from the rest.
-        names.sort_by_key(|name| name != IDENTITY_FILE);
-        for name in &names {
-            let _ = self.disk.remove(name);
-        }
-    }
 }
 
 impl Drop for DataDir {
     fn drop(&mut self) {
         if let Some(earlier) = &self.earlier_files {
-            self.delete_node_files_except(earlier);
+            let mut names = self.disk.list().unwrap_or_default();
+            names.retain(|name| is_node_file(name) && !earlier.contains(name));
+            // The identity goes first, so that a node cannot start from the rest.
+            names.sort_by_key(|name| name != IDENTITY_FILE);
+            for name in &names {
+                let _ = self.disk.remove(name);
+            }
         }
+
         remove_empty(&self.new_dirs);
     }
 }

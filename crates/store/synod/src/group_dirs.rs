@@ -8,8 +8,6 @@
 //!
 //! A replica that has voted must never start empty again. So the file `groups` lists a group before
 //! its replica sends anything, and a subdirectory is only created for a group that the file lacks.
-//!
-//! If a group has removed the node, its subdirectory keeps only the cluster file, which says so.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -18,17 +16,22 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::Context;
 use cluster::{registry::GroupId, storage::directory_name};
 use protocol::{Gid, NodeId};
 use wal::{
     NodeStorage, OpenError, RealDisk,
-    directory::{ClusterFile, DiskIdentity, IDENTITY_FILE, check_versions, write_atomically},
+    directory::{ClusterFile, DiskIdentity, check_versions, write_atomically},
 };
 
 use crate::{
     data_dir::{self, DataDir, GROUPS_FILE},
     error::{CliError, Exit},
 };
+
+/// The next step if the file `groups` is lost or damaged. An older copy could lack a group.
+const LIST_HINT: &str =
+    "write the id of each group that this node has ever hosted into that file, one on each line";
 
 /// The locked subdirectories of a node. Dropping them before [`keep`](Self::keep) removes the new ones.
 pub(crate) struct GroupDirs {
@@ -37,8 +40,8 @@ pub(crate) struct GroupDirs {
     listed: BTreeSet<Gid>,
     /// The subdirectories of the replicas that this start runs.
     hosted: BTreeMap<Gid, DataDir>,
-    /// The subdirectories of the groups that have removed this node.
-    removed: BTreeMap<Gid, DataDir>,
+    /// The groups that have removed this node, which never hosts them again.
+    removed: BTreeSet<Gid>,
 }
 
 impl GroupDirs {
@@ -60,6 +63,9 @@ impl GroupDirs {
         groups: &BTreeSet<Gid>,
     ) -> Result<Self, CliError> {
         let mut dirs = Self::read(root, node)?;
+        if dirs.listed.is_empty() {
+            return Err(OpenError::Empty { dir: root.disk.location() }.into());
+        }
 
         let mut has_replica = false;
         for &group in &dirs.listed {
@@ -74,19 +80,24 @@ impl GroupDirs {
             has_replica = true;
 
             if file.is_removed() {
-                dirs.removed.insert(group, dir);
+                dirs.removed.insert(group);
             } else if groups.contains(&group) {
                 dirs.hosted.insert(group, dir);
             } else if file.is_used() {
-                return Err(omitted_group_error(group));
+                return Err(omitted_group_error(&path, group));
             }
         }
 
         // Only a replica's files show that the directory is this node's.
         if !has_replica {
-            return Err(OpenError::Empty { dir: root.disk.location() }.into());
+            let message = format!(
+                "{} has lost the subdirectories of all its groups: put them back, or go on without \
+                 this node",
+                root.path.display()
+            );
+            return Err(CliError::new(Exit::Environment, message));
         }
-        if groups.iter().all(|group| dirs.removed.contains_key(group)) {
+        if groups.is_subset(&dirs.removed) {
             return Err(OpenError::Removed.into());
         }
         Ok(dirs)
@@ -101,7 +112,7 @@ impl GroupDirs {
                 check_is_empty(&replica_path(&root.path, group), group)?;
             }
         }
-        Ok(Self { node, listed, hosted: BTreeMap::new(), removed: BTreeMap::new() })
+        Ok(Self { node, listed, hosted: BTreeMap::new(), removed: BTreeSet::new() })
     }
 
     /// Opens the storage of each of `groups` that has not removed the node. A new group first gets its
@@ -111,19 +122,8 @@ impl GroupDirs {
         root: &DataDir,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<NodeStorage>, CliError> {
-        // This comes first, because on a full disk the other logs need the space. The node's last
-        // replica keeps its files, since its group may be recovered from them.
-        if !self.hosted.is_empty() {
-            for dir in self.removed.values() {
-                dir.delete_all_but_cluster_file();
-            }
-        }
-
         let mut storages = Vec::new();
-        for &group in groups {
-            if self.removed.contains_key(&group) {
-                continue;
-            }
+        for &group in groups.difference(&self.removed) {
             let dir = match self.hosted.entry(group) {
                 Entry::Occupied(existing) => existing.into_mut(),
                 Entry::Vacant(missing) => {
@@ -166,35 +166,22 @@ impl GroupDirs {
     }
 }
 
-/// Returns the subdirectories in which the node in `root` must have a log.
-pub(crate) fn listed_directories(root: &Path) -> Result<Vec<PathBuf>, OpenError> {
+/// Returns the subdirectories that the node in `root` lists for its replicas.
+pub(crate) fn listed_directories(root: &Path) -> Result<Vec<PathBuf>, CliError> {
     let listed = read_list(root)?;
     if listed.is_empty() {
-        let dir = format!("directory {}", root.display());
-        let reason = format!("it has no file {GROUPS_FILE}");
-        return Err(OpenError::PartiallyInitialized { dir, reason });
+        let message = format!("{} is missing: {LIST_HINT}", root.join(GROUPS_FILE).display());
+        return Err(CliError::new(Exit::Environment, message));
     }
-
-    let mut directories = Vec::new();
-    for group in listed {
-        let path = replica_path(root, group);
-        let is_removed = peek_cluster_file(&path).is_some_and(|file| file.is_removed());
-        if !is_removed || path.join(IDENTITY_FILE).exists() {
-            directories.push(path);
-        }
-    }
-    Ok(directories)
+    Ok(listed.into_iter().map(|group| replica_path(root, group)).collect())
 }
 
 /// Reads the file `groups` in `root`. The result is empty only if there is no such file.
-fn read_list(root: &Path) -> Result<BTreeSet<Gid>, OpenError> {
-    let dir = format!("directory {}", root.display());
-    let bytes = match fs::read(root.join(GROUPS_FILE)) {
-        Ok(bytes) => bytes,
+fn read_list(root: &Path) -> Result<BTreeSet<Gid>, CliError> {
+    let path = root.join(GROUPS_FILE);
+    let bytes = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        Err(source) => {
-            return Err(OpenError::Io { dir, operation: format!("read {GROUPS_FILE}"), source });
-        }
+        result => result.context(format!("cannot read {}", path.display()))?,
     };
 
     let text = String::from_utf8_lossy(&bytes);
@@ -202,19 +189,14 @@ fn read_list(root: &Path) -> Result<BTreeSet<Gid>, OpenError> {
     match parsed {
         Ok(listed) if !listed.is_empty() => Ok(listed),
         _ => {
-            let reason = format!("the file {GROUPS_FILE} is not a list of groups");
-            Err(OpenError::CorruptIdentity { dir, reason })
+            let message = format!("{} is not a list of groups: {LIST_HINT}", path.display());
+            Err(CliError::new(Exit::Storage, message))
         }
     }
 }
 
 fn replica_path(root: &Path, group: Gid) -> PathBuf {
     root.join(directory_name(GroupId::Shards(group)))
-}
-
-/// Returns the cluster file in `path`, if it has one that can be read.
-fn peek_cluster_file(path: &Path) -> Option<ClusterFile> {
-    ClusterFile::peek(Arc::new(RealDisk::read_only(path))).unwrap_or_default()
 }
 
 /// Locks the subdirectory of a listed group, and checks whose it is. Returns `None` if the
@@ -239,17 +221,18 @@ fn lock_replica(
 /// Fails if the subdirectory of an unlisted group has files of a replica. An empty one may be a mount
 /// point.
 fn check_is_empty(path: &Path, group: Gid) -> Result<(), CliError> {
-    if matches!(DiskIdentity::peek(&RealDisk::read_only(path)), Err(OpenError::Empty { .. })) {
+    let disk = Arc::new(RealDisk::read_only(path));
+    if matches!(DiskIdentity::peek(&*disk), Err(OpenError::Empty { .. })) {
         return Ok(());
     }
 
-    let restore = format!("put this node's own file {GROUPS_FILE} back");
-    let hint = if peek_cluster_file(path).is_some_and(|file| file.is_used()) {
-        format!("{restore}, or treat the disk as lost and replace the node")
+    let is_used = ClusterFile::peek(disk)?.is_some_and(|file| file.is_used());
+    let hint = if is_used {
+        LIST_HINT.to_owned()
     } else {
         format!(
-            "if the node's first start with {group} was interrupted, delete that subdirectory and \
-             start again with the same line; otherwise {restore}"
+            "if the node's first start with {group} was interrupted, move that subdirectory away and \
+             start again with the same line; otherwise {LIST_HINT}"
         )
     };
     let message = format!("{} is not listed in the file {GROUPS_FILE}: {hint}", path.display());
@@ -269,10 +252,11 @@ fn check_has_no_log(root: &DataDir) -> Result<(), CliError> {
     Err(CliError::new(Exit::Environment, message))
 }
 
-fn omitted_group_error(group: Gid) -> CliError {
+fn omitted_group_error(path: &Path, group: Gid) -> CliError {
     let message = format!(
-        "the directory also holds {group}, which is not configured: add it to this node's groups, \
-         because its other replicas depend on this one"
+        "the directory also holds {group}, whose other replicas depend on this one: add it to \
+         --groups, or move {} away if it is damaged or the group has never joined the store",
+        path.display()
     );
     CliError::new(Exit::Environment, message)
 }

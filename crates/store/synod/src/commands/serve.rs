@@ -4,8 +4,7 @@
 //! directory only once the server listens. So a start that fails leaves no new node.
 //!
 //! With `--groups` there is one exception: if the disk fails during the claim, the new subdirectories
-//! stay. A failed start may also have deleted the log and the snapshots of a removed replica, or given
-//! the node's cluster id to a replica that had none.
+//! stay. A failed start may also have given the node's cluster id to a replica that had none.
 
 use std::{
     collections::BTreeSet, convert::Infallible, io, net::SocketAddr, path::PathBuf, time::Duration,

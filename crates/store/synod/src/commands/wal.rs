@@ -106,7 +106,7 @@ pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
 fn replica_directories(dir: &Path) -> Result<Option<Vec<PathBuf>>, CliError> {
     if data_dir::is_of_groups(dir) {
         let replicas = group_dirs::listed_directories(dir)
-            .map_err(|error| CliError::new(Exit::CheckFailed, error))?;
+            .map_err(|error| CliError::new(Exit::CheckFailed, error.message))?;
         return Ok(Some(replicas));
     }
     if !data_dir::is_of_start(dir) {
@@ -140,7 +140,7 @@ fn verify_replicas(dir: &Path, replicas: &[PathBuf], format: Format) -> Result<(
             let hint = if data_dir::is_of_start(dir) {
                 data_dir::rebuild_hint(dir)
             } else {
-                LOST_DISK_HINT.to_owned()
+                "put it back, or verify the other subdirectories one at a time".to_owned()
             };
             let message = format!("{} is missing: {hint}", replica.display());
             return Err(CliError::new(Exit::CheckFailed, message));

@@ -9,15 +9,13 @@ use std::{
 
 use process_cluster::Topology;
 use protocol::{Gid, NodeId};
-use wal::{Disk, NodeStorage, RealDisk, directory::ClusterFile};
+use wal::{NodeStorage, RealDisk, directory::ClusterFile};
 
 use crate::harness::{
     BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES,
     TestCluster, assert_fails, assert_ok, eventually, json_lines, wait_until,
 };
 use crate::sharded::start_two_groups;
-
-const SNAPSHOT: &str = "snap-00000000000000000001";
 
 /// A stopped node in the directory `data`, which is the only member of its groups.
 struct Node {
@@ -64,11 +62,6 @@ impl Node {
 
         assert!(has_exited, "the node has started with --groups {groups}");
         assert_fails(&output, EXIT_ENVIRONMENT, message);
-    }
-
-    /// Returns the names of the files in a subdirectory.
-    fn files(&self, name: &str) -> Vec<String> {
-        RealDisk::read_only(&self.path(name)).list().unwrap()
     }
 
     fn rename(&self, from: &str, to: &str) {
@@ -125,6 +118,8 @@ fn restart_must_list_every_group_that_has_data() {
 
     node.run_until_used("1,2,3", &[3]);
     node.assert_refused("1,2", "also holds group 3");
+    node.rename("group-3", "saved");
+    node.run_until_used("1,2", &[]);
 }
 
 #[test]
@@ -163,50 +158,29 @@ fn damaged_lost_or_older_list_is_refused() {
     }
 
     fs::write(node.path("groups"), "1\n").unwrap();
-    node.assert_refused("1", "group-2 is not listed in the file groups: put this node's own");
+    node.assert_refused("1", "group-2 is not listed in the file groups: write the id");
 
     fs::remove_file(node.path("groups")).unwrap();
-    node.assert_refused("1,2", "is not listed in the file groups: put this node's own");
-    assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "no file groups");
+    node.assert_refused("1,2", "is not listed in the file groups: write the id");
+    assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "groups is missing");
+
+    fs::write(node.path("groups"), "1\n2\n").unwrap();
+    node.run_until_used("1,2", &[]);
 }
 
 #[test]
-fn removed_replica_keeps_only_its_cluster_file() {
+fn removed_replica_is_not_opened() {
     let node = Node::with_two_groups();
     node.note_removed(2);
+    // A start that opened the replica would fail without this file.
+    fs::remove_file(node.path("group-2/identity")).unwrap();
     for groups in ["1", "1,2"] {
-        // The second time, the snapshot is what an interrupted deletion has left.
-        fs::write(node.path("group-2").join(SNAPSHOT), "").unwrap();
         node.run_until_used(groups, &[]);
-        assert_eq!(node.files("group-2"), ["cluster"], "--groups {groups}");
     }
-    assert_eq!(json_lines(&node.host.run_ok("wal verify data -o json")).len(), 1);
-}
 
-/// On a full disk, the other logs need that space to open.
-#[test]
-fn removed_replica_is_deleted_before_other_logs_are_opened() {
-    let node = Node::with_two_groups();
-    node.note_removed(2);
-    fs::remove_file(node.path("group-1/identity")).unwrap();
-
-    node.assert_refused("1,2", "no identity");
-    assert_eq!(node.files("group-2"), ["cluster"]);
-}
-
-#[test]
-fn last_replica_keeps_its_files_until_the_node_has_another() {
-    let node = Node::with_two_groups();
+    // A node without a replica has nothing to do.
     node.note_removed(1);
-    node.note_removed(2);
-    let identity = node.path("group-1/identity");
     assert_ok(&node.host.run(&node.line("1,2")));
-    assert_eq!(json_lines(&node.host.run_ok("wal verify data -o json")).len(), 2);
-
-    node.run_until_used("3", &[]);
-    assert!(identity.exists());
-    node.run_until_used("3", &[]);
-    assert!(!identity.exists());
 }
 
 #[test]
@@ -217,7 +191,7 @@ fn node_without_its_list_does_not_create_a_lost_group_anew() {
     fs::remove_dir_all(node.path("group-2")).unwrap();
 
     for groups in ["1,2", "1,2 --bootstrap", "2 --bootstrap"] {
-        node.assert_refused(groups, "put this node's own file groups back");
+        node.assert_refused(groups, "is not listed in the file groups");
         assert!(!node.path("group-2").exists(), "--groups {groups}");
     }
 }
@@ -229,7 +203,7 @@ fn wiped_node_does_not_start_as_a_new_one() {
         fs::remove_dir_all(node.path(name)).unwrap();
         fs::create_dir(node.path(name)).unwrap();
     }
-    node.assert_refused("3", "holds no node yet");
+    node.assert_refused("3", "has lost the subdirectories of all its groups");
     node.assert_refused("1,2 --bootstrap", "already holds a node (groups)");
 
     fs::remove_file(node.path("groups")).unwrap();
@@ -248,12 +222,12 @@ fn bootstrap_accepts_only_empty_subdirectories() {
 }
 
 #[test]
-fn interrupted_addition_of_a_group_is_repeated_once_its_subdirectory_is_deleted() {
+fn interrupted_addition_of_a_group_is_repeated_without_its_subdirectory() {
     let node = Node::with_two_groups();
     node.init_subdirectory("group-3");
-    node.assert_refused("1,2,3", "was interrupted, delete that subdirectory");
+    node.assert_refused("1,2,3", "was interrupted, move that subdirectory away");
 
-    fs::remove_dir_all(node.path("group-3")).unwrap();
+    node.rename("group-3", "saved");
     node.run_until_used("1,2,3", &[3]);
 }
 
