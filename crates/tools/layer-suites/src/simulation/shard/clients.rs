@@ -32,6 +32,7 @@ pub(super) struct Client {
     /// The request ids of the client's attempts.
     pub sent: Vec<u64>,
 }
+
 /// How long a caller waits for the result of a plain operation.
 #[derive(Clone, Copy)]
 enum Patience {
