@@ -60,7 +60,7 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        self.submit(Command::Cas(key, expect, value)).await?.compared()
+        self.submit(Command::Cas { key, expect, value }).await?.compared()
     }
 
     /// Returns the value and version of `key`. The read is linearizable.

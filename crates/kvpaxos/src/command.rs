@@ -31,7 +31,14 @@ pub enum Command {
     /// Deletes a key.
     Delete(Bytes),
     /// Sets a key to a value if the condition holds.
-    Cas(Bytes, Expect, Bytes),
+    Cas {
+        /// The key to compare and to set.
+        key: Bytes,
+        /// The condition on the key's current state.
+        expect: Expect,
+        /// The new value.
+        value: Bytes,
+    },
     /// Writes 1 to [`MAX_KEYS_PER_CALL`] pairs atomically, in order.
     PutMany(Vec<(Bytes, Bytes)>),
 }
@@ -69,13 +76,13 @@ impl Command {
         match self {
             Self::Put(key, value) | Self::Append(key, value) => is_valid_pair(key, value),
             Self::Delete(key) => key.len() <= MAX_KEY,
-            Self::Cas(key, Expect::Value(old), value) => {
+            Self::Cas { key, expect: Expect::Value(old), value } => {
                 // The overhead is two tags and three lengths.
                 is_valid_pair(key, value)
                     && old.len() <= MAX_VALUE
                     && 14 + self.size() <= MAX_COMMAND
             }
-            Self::Cas(key, _, value) => is_valid_pair(key, value),
+            Self::Cas { key, value, .. } => is_valid_pair(key, value),
             Self::PutMany(pairs) => {
                 // Each pair has two lengths (8 bytes), after a tag and a count (9 bytes).
                 (1..=MAX_KEYS_PER_CALL).contains(&pairs.len())
@@ -89,9 +96,10 @@ impl Command {
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
-            Self::Put(key, _) | Self::Append(key, _) | Self::Delete(key) | Self::Cas(key, ..) => {
-                Some(key)
-            }
+            Self::Put(key, _)
+            | Self::Append(key, _)
+            | Self::Delete(key)
+            | Self::Cas { key, .. } => Some(key),
             Self::PutMany(_) => None,
         }
     }
@@ -100,8 +108,10 @@ impl Command {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            Self::Cas(key, Expect::Value(old), value) => key.len() + old.len() + value.len(),
-            Self::Put(key, value) | Self::Append(key, value) | Self::Cas(key, _, value) => {
+            Self::Cas { key, expect: Expect::Value(old), value } => {
+                key.len() + old.len() + value.len()
+            }
+            Self::Put(key, value) | Self::Append(key, value) | Self::Cas { key, value, .. } => {
                 key.len() + value.len()
             }
             Self::Delete(key) => key.len(),
@@ -177,7 +187,7 @@ impl Codec for Command {
             Self::Put(key, value) => put_fields(buf, PUT, &[key, value]),
             Self::Append(key, value) => put_fields(buf, APPEND, &[key, value]),
             Self::Delete(key) => put_fields(buf, DELETE, &[key]),
-            Self::Cas(key, expect, value) => {
+            Self::Cas { key, expect, value } => {
                 put_fields(buf, CAS, &[key, value]);
                 match expect {
                     Expect::Absent => buf.push(EXPECT_ABSENT),
@@ -214,7 +224,7 @@ impl Codec for Command {
                     EXPECT_VERSION => Expect::Version(Version(reader.u64()?)),
                     _ => return None,
                 };
-                Self::Cas(key, expect, value)
+                Self::Cas { key, expect, value }
             }
             PUT_MANY => {
                 let pairs =

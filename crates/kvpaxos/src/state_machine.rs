@@ -33,7 +33,7 @@ impl Command {
 
         match self {
             Self::Put(key, value) => {
-                table.write(&key, &Write::Set(value, None));
+                table.write(&key, &Write::Set { value, deadline: None });
             }
             Self::Append(key, suffix) => {
                 if table.get(&key).is_some_and(|old| old.value.len() + suffix.len() > MAX_VALUE) {
@@ -42,16 +42,16 @@ impl Command {
                 table.write(&key, &Write::Append(suffix));
             }
             Self::Delete(key) => return Response::Existed(table.write(&key, &Write::Delete)),
-            Self::Cas(key, expect, value) => {
+            Self::Cas { key, expect, value } => {
                 let current = table.get(&key);
                 if !expect.matches(current.as_ref()) {
                     return Response::CompareFailed(current.map(|current| current.version));
                 }
-                table.write(&key, &Write::Set(value, None));
+                table.write(&key, &Write::Set { value, deadline: None });
             }
             Self::PutMany(pairs) => {
                 for (key, value) in pairs {
-                    table.write(&key, &Write::Set(value, None));
+                    table.write(&key, &Write::Set { value, deadline: None });
                 }
             }
         }

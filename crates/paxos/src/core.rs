@@ -240,13 +240,13 @@ impl Paxos {
         let can_vote = self.known_votes.can_vote_for(now, peer);
 
         match request {
-            PeerRequest::Prepare(..) | PeerRequest::Accept(_) if !can_vote => {
+            PeerRequest::Prepare { .. } | PeerRequest::Accept(_) if !can_vote => {
                 fx.reply(responder, self.acceptor.nack().into());
             }
             PeerRequest::Heartbeat(_) if !can_vote => {
                 fx.reply_immediately(responder, HeartbeatReply::default());
             }
-            PeerRequest::Prepare(prepare, released) => {
+            PeerRequest::Prepare { prepare, released } => {
                 self.on_prepare(now, responder, prepare, released, fx);
             }
             PeerRequest::Accept(accept) => self.on_accept(now, responder, accept, fx),

@@ -38,8 +38,13 @@ pub struct Attempt {
 /// The result of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptResult {
-    /// The server returned this result, and the leader's id if it forwarded the request.
-    Done(Bytes, Option<NodeId>),
+    /// The server returned a result.
+    Done {
+        /// The encoded response of a command, or result of a query.
+        bytes: Bytes,
+        /// The leader, if the server is a follower that forwarded the request.
+        leader_hint: Option<NodeId>,
+    },
     /// The server returned an error.
     Error(RequestError),
     /// The server did not serve the request, because the group now has these members.
@@ -53,7 +58,7 @@ pub enum AttemptResult {
 impl<R> From<Reply<R>> for AttemptResult {
     fn from(reply: Reply<R>) -> Self {
         match reply {
-            Reply::Done(done) => Self::Done(done.bytes, done.leader_hint),
+            Reply::Done(done) => Self::Done { bytes: done.bytes, leader_hint: done.leader_hint },
             Reply::Error(error) => Self::Error(error),
             Reply::Members(members) => Self::Members(members),
             _ => Self::NoReply,
@@ -288,7 +293,7 @@ impl Clerk {
     /// Call it once per attempt. Late replies to earlier or abandoned attempts must be discarded.
     pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
         match result {
-            AttemptResult::Done(_, leader) => {
+            AttemptResult::Done { leader_hint: leader, .. } => {
                 self.hints.on_reply(self.leader_hint());
                 // A follower that has forwarded the request names the leader, which saves a hop next time.
                 if let Some(leader) = self.hints.filter(leader)
@@ -320,7 +325,7 @@ impl Clerk {
     fn next_step(&mut self, result: AttemptResult) -> NextStep {
         let is_command = !self.is_registering() && self.kind != RequestKind::Query;
         match result {
-            AttemptResult::Done(bytes, _) => self.on_done(bytes),
+            AttemptResult::Done { bytes, .. } => self.on_done(bytes),
             AttemptResult::Error(RequestError::NotLeader(leader)) => {
                 if let Some(leader) = leader
                     && let Some(index) = self.index_of(leader)

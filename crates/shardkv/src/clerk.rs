@@ -34,9 +34,14 @@ pub const MAX_MAP_WAIT: Duration = Duration::from_millis(100);
 pub enum Step<Reply> {
     /// Send this attempt and pass its result to [`Clerk::on_result`].
     Send(Attempt),
-    /// Wait for the delay, fetch a map newer than this configuration, then call [`Clerk::step`].
-    /// If a map is cached, wait for the new one no longer than [`MAX_MAP_WAIT`].
-    FetchMap(ConfigNum, Duration),
+    /// Fetch a newer map from the shardmaster, then call [`Clerk::step`]. If a map is cached, wait for
+    /// the new one no longer than [`MAX_MAP_WAIT`].
+    FetchMap {
+        /// The configuration of the cached map, or 0 if there is none.
+        newer_than: ConfigNum,
+        /// The time to wait before the fetch.
+        delay: Duration,
+    },
     /// Get a new client id from the shardmaster, then call [`Clerk::step`]. Carries the old id, if
     /// there is one.
     Register(Option<ClientId>),
@@ -156,7 +161,7 @@ impl Clerk {
         let router = &mut self.router;
         let search = &mut pending.search;
         let next = match result {
-            Done(bytes, leader) => {
+            Done { bytes, leader_hint: leader } => {
                 router.on_reply(search, leader);
                 return self.on_reply(pending, &bytes);
             }
@@ -235,7 +240,7 @@ impl Clerk {
     ) -> Step<R::Reply> {
         let (delay, membership) = match next {
             Next::Send { delay, membership } => (delay, membership),
-            Next::FetchMap(known, delay) => return Step::FetchMap(known, delay),
+            Next::FetchMap { newer_than, delay } => return Step::FetchMap { newer_than, delay },
             Next::Split => return Step::Split,
         };
 

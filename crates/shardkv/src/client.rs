@@ -272,7 +272,7 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        self.write(Command::Cas(key, expect, value)).await?.compared()
+        self.write(Command::Cas { key, expect, value }).await?.compared()
     }
 
     /// Returns the value and version of `key`. The read is linearizable.
@@ -511,16 +511,20 @@ impl Client {
                     }
                 }
                 // The cached map may be right, so the request does not wait long for a newer one.
-                Step::FetchMap(known, delay) if self.shared.clerk().map().is_some() => {
+                Step::FetchMap { newer_than, delay } if self.shared.clerk().map().is_some() => {
                     self.environment().trace("client used a stale shard map");
                     self.pause(delay, deadline).await;
                     let until = self.environment().now().plus(MAX_MAP_WAIT).min(deadline);
-                    let _ = self.environment().timeout_at(until, self.spawn_map_fetch(known)).await;
+                    let _ = self
+                        .environment()
+                        .timeout_at(until, self.spawn_map_fetch(newer_than))
+                        .await;
                     self.shared.clerk().step(&mut guard.pending)
                 }
-                Step::FetchMap(known, delay) => {
+                Step::FetchMap { newer_than, delay } => {
                     self.pause(delay, deadline).await;
-                    self.try_master(MasterRequest::FetchMap(known), deadline, &mut retries).await?;
+                    self.try_master(MasterRequest::FetchMap(newer_than), deadline, &mut retries)
+                        .await?;
                     self.shared.clerk().step(&mut guard.pending)
                 }
                 Step::Register(old) => {

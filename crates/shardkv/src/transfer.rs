@@ -40,8 +40,13 @@ pub enum TransferCursor {
         /// Changes are tracked after this version.
         tracked_since: Version,
     },
-    /// The keys below this one are copied. Changes after this version will be sent again.
-    Keys(Bytes, Version),
+    /// The keys are being copied, in ascending order.
+    Keys {
+        /// The keys below this one are copied.
+        next_key: Bytes,
+        /// A key that changes after this version will be sent again.
+        tracked_since: Version,
+    },
     /// The keys that have changed during the copy are being sent again.
     Changes {
         /// The changed keys are copied up to this version.
@@ -110,7 +115,7 @@ impl<A: Attachment> Shard<A> {
         let tracked_since = self.tracked_since();
         let is_outdated = match from {
             TransferCursor::History { tracked_since: since, .. }
-            | TransferCursor::Keys(_, since) => since != tracked_since,
+            | TransferCursor::Keys { tracked_since: since, .. } => since != tracked_since,
             TransferCursor::Changes { last_change, .. } => last_change < tracked_since,
             _ => false,
         };
@@ -172,10 +177,12 @@ impl<A: Attachment> Shard<A> {
                     if writer.is_full {
                         TransferCursor::History { last_copied, tracked_since }
                     } else {
-                        TransferCursor::Keys(Bytes::new(), tracked_since)
+                        TransferCursor::Keys { next_key: Bytes::new(), tracked_since }
                     }
                 }
-                TransferCursor::Keys(start, since) => self.copy_keys(&start, since, writer),
+                TransferCursor::Keys { next_key, tracked_since } => {
+                    self.copy_keys(&next_key, tracked_since, writer)
+                }
                 TransferCursor::Changes { last_change, last_in_history } => {
                     return self.copy_changes(last_change, last_in_history, writer);
                 }
@@ -196,7 +203,7 @@ impl<A: Attachment> Shard<A> {
     fn copy_keys(&self, start: &[u8], since: Version, writer: &mut ChunkWriter) -> TransferCursor {
         for (key, entry) in self.table.iter_from(start) {
             if !writer.try_push_key(&key, Some(entry)) {
-                return TransferCursor::Keys(key, since);
+                return TransferCursor::Keys { next_key: key, tracked_since: since };
             }
         }
         TransferCursor::Changes { last_change: since, last_in_history: since }

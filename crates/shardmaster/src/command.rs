@@ -31,8 +31,13 @@ pub enum Change {
     },
     /// Assigns a shard to a group. A later change may move it again.
     Move(ShardId, Gid),
-    /// Sets the partitioning scheme and the number of shards. Valid only before the first join.
-    SetSharding(Scheme, u16),
+    /// Sets how the keys are divided into shards. Valid only before the first join.
+    SetSharding {
+        /// The function that maps a key to its shard.
+        scheme: Scheme,
+        /// The number of shards.
+        shards: u16,
+    },
     /// Moves up to four shards from busy groups to idle ones.
     Rebalance,
     /// Gives up a current or draining group whose disks are lost. It leaves without handing anything

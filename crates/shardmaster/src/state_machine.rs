@@ -302,7 +302,7 @@ impl ShardMaster {
                 }
                 *owner = to;
             }
-            Change::SetSharding(scheme, shards) => return self.set_sharding(scheme, shards),
+            Change::SetSharding { scheme, shards } => return self.set_sharding(scheme, shards),
             Change::DeclareLost(gid) => return self.declare_lost(gid, owners, groups),
             Change::Rebalance => {
                 let moves = self.balancer.plan(latest, self.ticks).map_err(Refusal::NoRebalance)?;

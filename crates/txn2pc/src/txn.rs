@@ -256,9 +256,14 @@ impl OpResult {
 /// The reason why a transaction was aborted. None of its operations was or will be applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AbortReason {
-    /// A compare on this key failed. Carries the key's version, if it exists.
-    #[error("a condition on `{}` does not hold", .0.escape_ascii())]
-    CompareFailed(Bytes, Option<Version>),
+    /// A compare failed.
+    #[error("a condition on `{}` does not hold", .key.escape_ascii())]
+    CompareFailed {
+        /// The key whose condition is false.
+        key: Bytes,
+        /// The key's current version, or `None` if the key does not exist.
+        version: Option<Version>,
+    },
     /// A value would exceed its size limit, or the transaction reads or writes too much.
     #[error("a value would exceed {MAX_VALUE} bytes, or the total {MAX_BYTES_PER_GROUP} bytes")]
     TooLarge,
@@ -293,7 +298,7 @@ impl AbortReason {
     /// Returns the key that has caused the abort, if one has.
     pub(crate) fn key(&self) -> Option<&Bytes> {
         match self {
-            Self::CompareFailed(key, _)
+            Self::CompareFailed { key, .. }
             | Self::NotANumber(key)
             | Self::OutOfBounds(key)
             | Self::StaleToken(key) => Some(key),
@@ -349,7 +354,7 @@ pub fn plan(
         };
         if !holds {
             let version = if value.is_some() { Some(version) } else { None };
-            return Err(AbortReason::CompareFailed(key.clone(), version));
+            return Err(AbortReason::CompareFailed { key: key.clone(), version });
         }
     }
 
@@ -413,7 +418,7 @@ impl PlanBuilder {
     fn value(&self, key: &Bytes, stored: Option<&Bytes>) -> Option<Bytes> {
         match self.pending_write(key) {
             None | Some(Write::Deadline(_)) => stored.cloned(),
-            Some(Write::Set(value, _)) => Some(value.clone()),
+            Some(Write::Set { value, .. }) => Some(value.clone()),
             Some(Write::Append(tail)) => Some(append(stored.cloned().unwrap_or_default(), tail)),
             Some(Write::Delete) => None,
         }
@@ -423,14 +428,14 @@ impl PlanBuilder {
     fn deadline(&self, key: &Bytes, stored: &ReadResult) -> Option<Timestamp> {
         match self.pending_write(key) {
             None | Some(Write::Append(_)) => stored.deadline,
-            Some(Write::Set(_, deadline) | Write::Deadline(deadline)) => *deadline,
+            Some(Write::Set { deadline, .. } | Write::Deadline(deadline)) => *deadline,
             Some(Write::Delete) => None,
         }
     }
 
     /// Sets the key's value, and keeps its deadline.
     fn replace_value(&mut self, key: &Bytes, value: String, stored: &ReadResult) {
-        self.write(key, Write::Set(value.into(), self.deadline(key, stored)));
+        self.write(key, Write::Set { value: value.into(), deadline: self.deadline(key, stored) });
     }
 
     /// Counts a result or a stored value that the plan will hold, and fails if there are too many.
@@ -464,7 +469,7 @@ impl PlanBuilder {
                 OpResult::Read(ReadResult { value, version, deadline: self.deadline(key, stored) })
             }
             Op::Put(value) => {
-                self.write(key, Write::Set(value.clone(), None));
+                self.write(key, Write::Set { value: value.clone(), deadline: None });
                 OpResult::Written(Version(0))
             }
             Op::Append(tail) => {
@@ -507,13 +512,15 @@ impl PlanBuilder {
     ) -> Result<(), AbortReason> {
         let write = match self.take_write(key) {
             None if stored.is_some() => Write::Append(tail.clone()),
-            None | Some(Write::Delete) => Write::Set(tail.clone(), None),
-            Some(Write::Set(value, deadline)) => Write::Set(append(value, tail), deadline),
+            None | Some(Write::Delete) => Write::Set { value: tail.clone(), deadline: None },
+            Some(Write::Set { value, deadline }) => {
+                Write::Set { value: append(value, tail), deadline }
+            }
             Some(Write::Append(before)) => Write::Append(append(before, tail)),
             // No write both appends and sets a deadline, so the plan must hold the whole value.
             Some(Write::Deadline(deadline)) => {
                 self.count_bytes(stored.map_or(0, Bytes::len))?;
-                Write::Set(append(stored.cloned().unwrap_or_default(), tail), deadline)
+                Write::Set { value: append(stored.cloned().unwrap_or_default(), tail), deadline }
             }
         };
 
@@ -545,11 +552,11 @@ impl PlanBuilder {
         let write = match self.pending_write(key) {
             _ if deadline.is_some_and(|deadline| deadline <= self.now) => Write::Delete,
             None | Some(Write::Deadline(_)) => Write::Deadline(deadline),
-            Some(Write::Set(..) | Write::Delete) => Write::Set(value, deadline),
+            Some(Write::Set { .. } | Write::Delete) => Write::Set { value, deadline },
             // No write both appends and sets a deadline, so the plan must hold the whole value.
             Some(Write::Append(_)) => {
                 self.count_bytes(stored.map_or(0, Bytes::len))?;
-                Write::Set(value, deadline)
+                Write::Set { value, deadline }
             }
         };
         self.write(key, write);

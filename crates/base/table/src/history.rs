@@ -46,7 +46,7 @@ impl Change {
         let Self { key, version, write } = self;
         match (mirror.get_mut(&key), write) {
             (Some(entry), _) if entry.version >= version => {}
-            (_, Write::Set(value, deadline)) => {
+            (_, Write::Set { value, deadline }) => {
                 mirror.insert(key, Entry { value, version, deadline });
             }
             (Some(entry), Write::Append(tail)) => {
@@ -111,7 +111,9 @@ impl History {
 
     pub(super) fn record(&mut self, key: &[u8], version: Version, write: &Write) {
         let write = match write {
-            Write::Set(value, deadline) => Write::Set(detach(value), *deadline),
+            Write::Set { value, deadline } => {
+                Write::Set { value: detach(value), deadline: *deadline }
+            }
             Write::Append(tail) => Write::Append(detach(tail)),
             Write::Deadline(_) | Write::Delete => write.clone(),
         };

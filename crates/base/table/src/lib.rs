@@ -4,7 +4,7 @@
 //! use table::{Table, Version, Write};
 //!
 //! let mut table = Table::default();
-//! table.write(b"greeting", &Write::Set("hel".into(), None));
+//! table.write(b"greeting", &Write::Set { value: "hel".into(), deadline: None });
 //! table.write(b"greeting", &Write::Append("lo".into()));
 //!
 //! let entry = table.get(b"greeting").unwrap();
@@ -68,7 +68,12 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Write {
     /// Sets the value and the deadline.
-    Set(Bytes, Option<Timestamp>),
+    Set {
+        /// The new value.
+        value: Bytes,
+        /// The time at which the key expires, or `None` if it never does.
+        deadline: Option<Timestamp>,
+    },
     /// Appends to the value, and keeps the deadline.
     Append(Bytes),
     /// Sets or removes the deadline, and keeps the value.
@@ -82,7 +87,7 @@ impl Write {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            Self::Set(value, _) | Self::Append(value) => value.len(),
+            Self::Set { value, .. } | Self::Append(value) => value.len(),
             Self::Deadline(_) | Self::Delete => 0,
         }
     }
@@ -110,14 +115,14 @@ impl Table {
         let version = Version(self.last_version.0 + 1);
 
         match write {
-            Write::Set(value, deadline) => {
+            Write::Set { value, deadline } => {
                 let value = detach_if_large(value);
                 self.insert(key, Entry { value, version, deadline: *deadline });
             }
             Write::Append(tail) => {
                 // Removing the entry first lets a large value grow in place.
                 let Some(old) = self.remove(key) else {
-                    return self.write(key, &Write::Set(tail.clone(), None));
+                    return self.write(key, &Write::Set { value: tail.clone(), deadline: None });
                 };
                 self.insert(key, Entry { value: append(old.value, tail), version, ..old });
             }

@@ -12,10 +12,10 @@ fn commands() -> Vec<Command> {
         Command::PutMany(vec![(b("i"), b("1")), (b("j"), b("2")), (b("i"), b("3"))]),
         Command::Put(b("j"), b("same size")),
         Command::Put(b("j"), b("same-size")),
-        Command::Cas(b("k"), Expect::Value(b("ab")), b("c")),
-        Command::Cas(b("k"), Expect::Version(Version(1)), b("d")),
+        Command::Cas { key: b("k"), expect: Expect::Value(b("ab")), value: b("c") },
+        Command::Cas { key: b("k"), expect: Expect::Version(Version(1)), value: b("d") },
         Command::Delete(b("j")),
-        Command::Cas(b("j"), Expect::Absent, b("")),
+        Command::Cas { key: b("j"), expect: Expect::Absent, value: b("") },
         Command::Append(b("j"), b("tail")),
         Command::Put(b(""), b("")),
     ]

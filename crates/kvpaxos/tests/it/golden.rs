@@ -16,9 +16,9 @@ fn commands() -> Vec<Command> {
         Command::Put(b("k"), b("value")),
         Command::Append(b(""), b("v")),
         Command::Delete(b("k")),
-        Command::Cas(b("k"), Expect::Absent, b("v")),
-        Command::Cas(b("k"), Expect::Value(b("w")), b("v")),
-        Command::Cas(b("k"), Expect::Version(Version(0x0102)), b("")),
+        Command::Cas { key: b("k"), expect: Expect::Absent, value: b("v") },
+        Command::Cas { key: b("k"), expect: Expect::Value(b("w")), value: b("v") },
+        Command::Cas { key: b("k"), expect: Expect::Version(Version(0x0102)), value: b("") },
         Command::PutMany(vec![(b("a"), b("x")), (b("b"), b(""))]),
     ]
 }
@@ -108,9 +108,9 @@ fn encodings_match_golden_bytes() {
         "put" => Command::Put(..),
         "append" => Command::Append(..),
         "delete" => Command::Delete(_),
-        "cas absent" => Command::Cas(_, Expect::Absent, _),
-        "cas value" => Command::Cas(_, Expect::Value(_), _),
-        "cas version" => Command::Cas(_, Expect::Version(_), _),
+        "cas absent" => Command::Cas { expect: Expect::Absent, .. },
+        "cas value" => Command::Cas { expect: Expect::Value(_), .. },
+        "cas version" => Command::Cas { expect: Expect::Version(_), .. },
         "put many" => Command::PutMany(_),
     );
     golden.add_all(&commands(), variants, encode, decode);

@@ -100,7 +100,11 @@ fn apply_random_command(
             model.remove(&target);
         }
         2 => {
-            let response = apply(Command::Cas(target.clone(), Expect::Absent, value.clone()));
+            let response = apply(Command::Cas {
+                key: target.clone(),
+                expect: Expect::Absent,
+                value: value.clone(),
+            });
             let is_written = matches!(response, Response::Written(_));
             assert!(is_written != exists, "map semantics: {target:?} was {state}");
             model.entry(target).or_insert(value);

@@ -24,10 +24,12 @@ impl Runner for Harness {
             "get" => return Ok(format!("{:?}", self.store.query(Query::Get(key)))),
             "put" => Command::Put(key, b(&next_arg()?)),
             "delete" => Command::Delete(key),
-            "cas_value" => Command::Cas(key, Expect::Value(b(&next_arg()?)), b(&next_arg()?)),
+            "cas_value" => {
+                Command::Cas { key, expect: Expect::Value(b(&next_arg()?)), value: b(&next_arg()?) }
+            }
             "cas_version" => {
                 let version = Version(next_arg()?.parse()?);
-                Command::Cas(key, Expect::Version(version), b(&next_arg()?))
+                Command::Cas { key, expect: Expect::Version(version), value: b(&next_arg()?) }
             }
             name => return Err(format!("invalid command {name}").into()),
         };

@@ -14,7 +14,7 @@ fn put(store: &mut Store, key: &'static str, value: &'static str) -> Response {
 }
 
 fn cas(store: &mut Store, key: &'static str, expect: Expect, value: &'static str) -> Response {
-    store.apply(Command::Cas(b(key), expect, b(value)))
+    store.apply(Command::Cas { key: b(key), expect, value: b(value) })
 }
 
 fn written(version: u64) -> Response {
@@ -45,10 +45,10 @@ fn only_an_append_keeps_the_deadline_of_a_key() {
         (Command::Append(b("k"), b("b")), deadline),
         (Command::Put(b("k"), b("b")), None),
         (Command::PutMany(vec![(b("k"), b("b"))]), None),
-        (Command::Cas(b("k"), Expect::Value(b("a")), b("b")), None),
+        (Command::Cas { key: b("k"), expect: Expect::Value(b("a")), value: b("b") }, None),
     ] {
         let mut table = table::Table::default();
-        table.write(&b("k"), &table::Write::Set(b("a"), deadline));
+        table.write(&b("k"), &table::Write::Set { value: b("a"), deadline });
         command.clone().apply_to(&mut table);
         assert_eq!(table.get(b"k").and_then(|entry| entry.deadline), expected, "after {command:?}");
     }
@@ -132,7 +132,7 @@ fn key_and_value_limits_are_exact() {
         for command in [
             Command::Put(bytes_of_len(size), b("v")),
             Command::Append(bytes_of_len(size), b("v")),
-            Command::Cas(bytes_of_len(size), Expect::Absent, b("v")),
+            Command::Cas { key: bytes_of_len(size), expect: Expect::Absent, value: b("v") },
             Command::Delete(bytes_of_len(size)),
         ] {
             assert_eq!(command.is_within_limits(), is_valid, "a key of {size} bytes");
@@ -145,8 +145,8 @@ fn key_and_value_limits_are_exact() {
         for command in [
             Command::Put(b("k"), bytes_of_len(size)),
             Command::Append(b("k"), bytes_of_len(size)),
-            Command::Cas(b("k"), Expect::Absent, bytes_of_len(size)),
-            Command::Cas(b("k"), Expect::Value(bytes_of_len(size)), b("v")),
+            Command::Cas { key: b("k"), expect: Expect::Absent, value: bytes_of_len(size) },
+            Command::Cas { key: b("k"), expect: Expect::Value(bytes_of_len(size)), value: b("v") },
         ] {
             assert_eq!(command.is_within_limits(), is_valid, "a value of {size} bytes");
             let response = Store::default().apply(command.clone());
@@ -174,7 +174,7 @@ fn failed_command_changes_nothing() {
     put(&mut store, "k", "a");
     let before = store.clone();
     for (name, command) in [
-        ("compare-and-set", Command::Cas(b("k"), Expect::Absent, b("x"))),
+        ("compare-and-set", Command::Cas { key: b("k"), expect: Expect::Absent, value: b("x") }),
         ("put", Command::Put(b("k"), vec![0; MAX_VALUE + 1].into())),
         ("append", Command::Append(b("k"), vec![0; MAX_VALUE].into())),
         ("delete", Command::Delete(b("absent"))),
@@ -202,7 +202,7 @@ fn total_command_size_is_limited() {
     {
         let old = bytes_of_len(MAX_VALUE / 2);
         let new = bytes_of_len(size - cas_overhead - old.len());
-        let cas = Command::Cas(b("k"), Expect::Value(old), new);
+        let cas = Command::Cas { key: b("k"), expect: Expect::Value(old), value: new };
         assert_eq!((cas.to_bytes().len(), cas.is_within_limits()), (size, is_valid), "Cas");
 
         let half = bytes_of_len(MAX_VALUE / 2);
@@ -212,7 +212,10 @@ fn total_command_size_is_limited() {
     }
 
     let expect_largest = Expect::Value(bytes_of_len(MAX_VALUE));
-    assert!(!Command::Cas(b("k"), expect_largest, bytes_of_len(MAX_VALUE)).is_within_limits());
+    assert!(
+        !Command::Cas { key: b("k"), expect: expect_largest, value: bytes_of_len(MAX_VALUE) }
+            .is_within_limits()
+    );
     assert!(
         Command::Put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).to_bytes().len()
             <= MAX_COMMAND

@@ -45,10 +45,18 @@ async fn invalid_requests_are_rejected_before_logging() {
         Command::Put(bytes_of_len(MAX_KEY + 1), b("v")),
         Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)),
         Command::Append(bytes_of_len(MAX_KEY + 1), b("v")),
-        Command::Cas(b("k"), Expect::Value(bytes_of_len(MAX_VALUE + 1)), b("v")),
+        Command::Cas {
+            key: b("k"),
+            expect: Expect::Value(bytes_of_len(MAX_VALUE + 1)),
+            value: b("v"),
+        },
         Command::Delete(bytes_of_len(MAX_KEY + 1)),
         // Each value is within its limit, but not the whole command.
-        Command::Cas(b("k"), Expect::Value(bytes_of_len(MAX_VALUE)), bytes_of_len(MAX_VALUE)),
+        Command::Cas {
+            key: b("k"),
+            expect: Expect::Value(bytes_of_len(MAX_VALUE)),
+            value: bytes_of_len(MAX_VALUE),
+        },
         // A request larger than a frame is not even sent.
         Command::Delete(bytes_of_len(5 << 20)),
     ] {

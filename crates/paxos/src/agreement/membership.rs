@@ -61,7 +61,12 @@ pub enum MembershipChange {
     /// Removes a voter or a learner, and retires its id.
     Remove(NodeId),
     /// Gives a member another address.
-    Move(NodeId, String),
+    Move {
+        /// The member that has moved.
+        node: NodeId,
+        /// The new address.
+        addr: String,
+    },
 }
 
 impl Membership {
@@ -104,7 +109,9 @@ impl Membership {
                 next.learners.remove(&node);
                 next.retired.insert(node);
             }
-            MembershipChange::Move(node, ref address) => next.set_address(node, address)?,
+            MembershipChange::Move { node, addr: ref address } => {
+                next.set_address(node, address)?
+            }
         }
 
         next.check_limits()?;

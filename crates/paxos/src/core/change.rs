@@ -137,7 +137,7 @@ impl Paxos {
 
         // If a new address is wrong, the other voters must be able to correct it.
         let moved = match change {
-            MembershipChange::Move(node, address) if !self.is_only_voter() => {
+            MembershipChange::Move { node, addr: address } if !self.is_only_voter() => {
                 let is_new = address != self.addresses.get(*node, &self.membership);
                 is_new.then_some(*node)
             }

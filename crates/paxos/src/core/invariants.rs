@@ -118,7 +118,7 @@ impl InvariantChecker {
         request: &Request,
         durable: &[(Lsn, NodeRecord)],
     ) -> Result<(), String> {
-        let Request::Peer(_, PeerRequest::Prepare(prepare, _)) = request else { return Ok(()) };
+        let Request::Peer(_, PeerRequest::Prepare { prepare, .. }) = request else { return Ok(()) };
         let ballot = prepare.ballot;
 
         let incarnation = self.incarnations[&node];

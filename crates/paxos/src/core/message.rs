@@ -81,9 +81,13 @@ impl Immediate for OtherMembership {
 /// A request from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// Phase 1a, from a candidate. With it comes a ballot whose leader has given up its lease, if a
-    /// [`TimeoutNow`] has told the candidate of one.
-    Prepare(Prepare, Option<Ballot>),
+    /// Phase 1a, from a candidate.
+    Prepare {
+        /// The ballot that the acceptor is asked to promise, and the slots to report.
+        prepare: Prepare,
+        /// A ballot whose leader has given up its lease, if a [`TimeoutNow`] has told the candidate of one.
+        released: Option<Ballot>,
+    },
     /// Phase 2a, from a leader.
     Accept(Accept),
     /// A heartbeat from a leader.

@@ -95,7 +95,7 @@ impl Paxos {
         let Role::Candidate(candidate) = &self.role else { return };
         let prepare = candidate.prepare(to);
         let first_slot = prepare.slots.start;
-        let request = PeerRequest::Prepare(prepare, self.election.released);
+        let request = PeerRequest::Prepare { prepare, released: self.election.released };
         let call = fx.send(to, self.contacts.stamp(&self.membership, to, request).into());
         self.prepares.pending.push(PendingPrepare { call, acceptor: to, first_slot });
     }

@@ -45,7 +45,7 @@ impl Request {
     pub fn timeout(&self) -> Duration {
         let Self::Peer(_, request) = self else { return CONTROL_TIMEOUT };
         match request {
-            PeerRequest::Prepare(..) => PREPARE_TIMEOUT,
+            PeerRequest::Prepare { .. } => PREPARE_TIMEOUT,
             PeerRequest::Accept(accept) => DATA_TIMEOUT + transfer_time(accept.in_flight_kib),
             PeerRequest::Fetch(fetch) => with_backoff(DATA_TIMEOUT, fetch.failures),
             // The value travels to the leader, to the acceptors, and back in the reply.

@@ -34,7 +34,7 @@ pub(super) fn is_valid_request(sender: NodeId, stamp: &Stamp, request: &PeerRequ
 
     let is_senders = |ballot: Ballot| ballot.node == sender && is_valid_ballot(ballot);
     match request {
-        PeerRequest::Prepare(prepare, _) => {
+        PeerRequest::Prepare { prepare, .. } => {
             is_senders(prepare.ballot) && is_valid_range(&prepare.slots)
         }
         PeerRequest::Accept(accept) => {

@@ -106,7 +106,10 @@ fn peer_messages_match_golden_bytes() {
     let accept =
         Accept { ballot, slot, value: data(), watermark: watermark.clone(), in_flight_kib: 0 };
     let requests = [
-        PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot::END }, Some(ballot)),
+        PeerRequest::Prepare {
+            prepare: Prepare { ballot, slots: slot..Slot::END },
+            released: Some(ballot),
+        },
         PeerRequest::Accept(accept),
         PeerRequest::Heartbeat(Heartbeat {
             ballot,
@@ -121,7 +124,7 @@ fn peer_messages_match_golden_bytes() {
         PeerRequest::TimeoutNow(TimeoutNow { ballot }),
     ];
     let variants = simulator::variants!(PeerRequest:
-        "prepare" => PeerRequest::Prepare(..),
+        "prepare" => PeerRequest::Prepare { .. },
         "accept" => PeerRequest::Accept(_),
         "heartbeat" => PeerRequest::Heartbeat(_),
         "probe" => PeerRequest::Probe(_),

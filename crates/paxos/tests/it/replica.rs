@@ -72,7 +72,10 @@ fn accept(ballot: Ballot, slot: u64, text: &str) -> Request {
 }
 
 fn prepare(ballot: Ballot) -> Request {
-    stamped(PeerRequest::Prepare(Prepare { ballot, slots: Slot(0)..Slot::END }, None))
+    stamped(PeerRequest::Prepare {
+        prepare: Prepare { ballot, slots: Slot(0)..Slot::END },
+        released: None,
+    })
 }
 
 /// Returns a heartbeat which announces that the slots below `end` are chosen.
@@ -101,7 +104,7 @@ fn page(slots: std::ops::Range<u64>) -> FetchReply {
 }
 
 fn is_prepare(request: &Request) -> bool {
-    matches!(request, Request::Peer(_, PeerRequest::Prepare(..)))
+    matches!(request, Request::Peer(_, PeerRequest::Prepare { .. }))
 }
 
 fn is_accept(request: &Request) -> bool {

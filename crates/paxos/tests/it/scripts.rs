@@ -39,7 +39,7 @@ fn abbreviate(text: &str) -> String {
     }
 
     for (long, short) in [
-        ("Prepare(Prepare {", "Prepare {"),
+        ("Prepare { prepare: Prepare {", "Prepare {"),
         ("Promise(Promise {", "Promise {"),
         ("Accept(Accept {", "Accept {"),
         ("Accepted(Accepted {", "Accepted {"),
@@ -57,8 +57,8 @@ fn abbreviate(text: &str) -> String {
         (" })", " }"),
         (", in_flight_kib: 0", ""),
         (", failures: 0", ""),
-        (" }, None)", " }"),
-        (" }, Some(1.1))", " }, released: 1.1"),
+        (" }, released: None }", " }"),
+        (" }, released: Some(1.1) }", " }, released: 1.1"),
         (&format!("..{}", Slot::END), ".."),
         (", sent_at: None", ""),
         (", lease_until: None", ""),
@@ -276,7 +276,7 @@ impl PaxosScript {
             Some("add") => MembershipChange::AddLearner(id, Member::new(member.disk, address)),
             Some("promote") => MembershipChange::Promote(id),
             Some("remove") => MembershipChange::Remove(id),
-            Some("move") => MembershipChange::Move(id, address),
+            Some("move") => MembershipChange::Move { node: id, addr: address },
             _ => return Err("unknown change".into()),
         };
         let own = self.runner.core(node).and_then(Paxos::membership).ok_or("not a member")?.number;
@@ -370,9 +370,10 @@ impl PaxosScript {
         let kind = args.next_pos();
 
         let filter = |sender: NodeId, receiver: NodeId, text: &str| {
+            let name = text.split(['(', ' ']).next();
             from.is_none_or(|from| NodeId(from) == sender)
                 && to.is_none_or(|to| NodeId(to) == receiver)
-                && kind.is_none_or(|kind| kind == "all" || text.starts_with(&format!("{kind}(")))
+                && kind.is_none_or(|kind| kind == "all" || name == Some(kind))
                 && slot.as_ref().is_none_or(|slot| text.contains(slot.as_str()))
         };
 
@@ -432,7 +433,9 @@ impl PaxosScript {
         }
 
         let request = stamped(match fields[2] {
-            "prepare" => PeerRequest::Prepare(Prepare { ballot, slots }, None),
+            "prepare" => {
+                PeerRequest::Prepare { prepare: Prepare { ballot, slots }, released: None }
+            }
             "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),
             "forward" => Forward { slot, value }.into(),
             "watermark" => {

@@ -124,7 +124,7 @@ impl Fixture {
     async fn call(&self, to: NodeId, kind: Kind, ask: &Ask) -> Result<usize, RequestError> {
         let retries = &mut Retries::new(Duration::from_secs(10));
         match self.connections.attempt(to, request(kind, ask), retries).await {
-            AttemptResult::Done(bytes, _) => Ok(bytes.len()),
+            AttemptResult::Done { bytes, .. } => Ok(bytes.len()),
             AttemptResult::Error(error) => Err(error),
             other => panic!("{other:?}"),
         }

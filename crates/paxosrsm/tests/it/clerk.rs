@@ -17,7 +17,7 @@ fn clerk() -> Clerk {
 }
 
 fn reply(response: &Response<u64>) -> AttemptResult {
-    AttemptResult::Done(response.to_bytes(), None)
+    AttemptResult::Done { bytes: response.to_bytes(), leader_hint: None }
 }
 
 #[track_caller]
@@ -58,9 +58,15 @@ fn response_is_unwrapped_only_if_it_comes_from_sessions() {
     let (mut clerk, _) = registered_clerk();
     assert_eq!(clerk.on_result(reply(&Response::Done(3))), NextStep::Done(3u64.to_bytes()));
     clerk.query("q".into());
-    assert_eq!(clerk.on_result(AttemptResult::Done("r".into(), None)), NextStep::Done("r".into()));
+    assert_eq!(
+        clerk.on_result(AttemptResult::Done { bytes: "r".into(), leader_hint: None }),
+        NextStep::Done("r".into())
+    );
     clerk.submit_without_session("c".into());
-    assert_eq!(clerk.on_result(AttemptResult::Done("r".into(), None)), NextStep::Done("r".into()));
+    assert_eq!(
+        clerk.on_result(AttemptResult::Done { bytes: "r".into(), leader_hint: None }),
+        NextStep::Done("r".into())
+    );
 }
 
 #[test]
@@ -226,7 +232,8 @@ fn abandoned_seq_is_not_reused() {
 #[test]
 fn malformed_or_unsolicited_response_ends_the_request() {
     let garbage = [&b""[..], b"\xFF", b"\x00", b"\x00\x01"];
-    let garbage = garbage.map(|bytes| AttemptResult::Done(bytes.into(), None));
+    let garbage =
+        garbage.map(|bytes| AttemptResult::Done { bytes: bytes.into(), leader_hint: None });
     for result in garbage.into_iter().chain([reply(&Response::Registered(ClientId::lowest(9)))]) {
         let next = registered_clerk().0.on_result(result.clone());
         let is_error = next == NextStep::Error(RequestError::Malformed);

@@ -27,7 +27,7 @@ const MAX_WAITS: u32 = 16;
 /// What to do next for a request. See [`Step`](super::Step).
 pub(super) enum Next {
     Send { delay: Duration, membership: u64 },
-    FetchMap(ConfigNum, Duration),
+    FetchMap { newer_than: ConfigNum, delay: Duration },
     Split,
 }
 
@@ -94,7 +94,9 @@ impl Router {
 
     /// Chooses the group and the replica of the next attempt.
     pub(super) fn attempt(&mut self, search: &mut Search, delay: Duration) -> Next {
-        let Some(map) = &self.map else { return Next::FetchMap(ConfigNum(0), delay) };
+        let Some(map) = &self.map else {
+            return Next::FetchMap { newer_than: ConfigNum(0), delay };
+        };
 
         let gid = match &search.route {
             Route::Key(key) => self.owner(map, map.shard_of(key)),
@@ -110,7 +112,7 @@ impl Router {
         };
         let Some(group) = map.group_info(gid).filter(|group| !group.members.is_empty()) else {
             // The shard is unassigned. A later configuration may assign it.
-            return Next::FetchMap(map.num, delay.max(MAX_BACKOFF));
+            return Next::FetchMap { newer_than: map.num, delay: delay.max(MAX_BACKOFF) };
         };
 
         let to = match self.leaders.get(&gid) {
@@ -211,7 +213,8 @@ impl Router {
             }
         };
         if should_fetch_map {
-            return Next::FetchMap(cached_config, search.backoff.after_refusal(&mut self.rng));
+            let delay = search.backoff.after_refusal(&mut self.rng);
+            return Next::FetchMap { newer_than: cached_config, delay };
         }
         // The group is behind the cached map, or still waits for the shard.
         self.retry(search)
@@ -234,14 +237,14 @@ impl Router {
             // The parts are new requests, which would all start from the stale map again.
             if is_map_stale && !search.has_rechecked_map {
                 search.has_rechecked_map = true;
-                return Next::FetchMap(cached_config, Duration::ZERO);
+                return Next::FetchMap { newer_than: cached_config, delay: Duration::ZERO };
             }
             return Next::Split;
         }
 
         let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
         if is_map_stale && search.redirects >= MAX_REDIRECTS {
-            return Next::FetchMap(cached_config, jitter);
+            return Next::FetchMap { newer_than: cached_config, delay: jitter };
         }
         self.attempt(search, jitter)
     }
@@ -304,7 +307,7 @@ impl Router {
             self.redirect_to_next_source(search);
         }
         if should_refresh {
-            return Next::FetchMap(cached_config, delay);
+            return Next::FetchMap { newer_than: cached_config, delay };
         }
         self.attempt(search, delay)
     }

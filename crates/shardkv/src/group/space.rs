@@ -35,7 +35,7 @@ impl<A: Attachment> Group<A> {
             // rare case that a copy starts over after the freeze, the shard waits for space.
             Command::Migrator(MigratorCommand::Install {
                 from:
-                    TransferCursor::Start | TransferCursor::History { .. } | TransferCursor::Keys(..),
+                    TransferCursor::Start | TransferCursor::History { .. } | TransferCursor::Keys { .. },
                 ..
             }) => Space::Headroom,
             // The later chunks may follow the freeze, when nobody serves the shard and neither copy can
@@ -71,7 +71,7 @@ impl<A: Attachment> Group<A> {
                 Space::Reserve(Priority::Read)
             }
             kvpaxos::Command::Delete(_) => Space::Reserve(Priority::Delete),
-            kvpaxos::Command::Put(key, value) | kvpaxos::Command::Cas(key, _, value)
+            kvpaxos::Command::Put(key, value) | kvpaxos::Command::Cas { key, value, .. }
                 if fits_in_place(&shard.table, key, value.len()) =>
             {
                 Space::Reserve(Priority::Overwrite)

@@ -70,7 +70,7 @@ fn wrong_group(config: u64, previous_owner: u32) -> AttemptResult {
 fn first_write_fetches_map_then_registers() {
     let mut clerk = Clerk::new(1);
     let (mut pending, step) = clerk.submit(put("0a"));
-    assert_eq!(step, Step::FetchMap(ConfigNum(0), Duration::ZERO));
+    assert_eq!(step, Step::FetchMap { newer_than: ConfigNum(0), delay: Duration::ZERO });
     clerk.update_map(first_map());
     assert_eq!(clerk.step(&mut pending), Step::Register(None));
     clerk.set_client_id(ClientId::lowest(7));
@@ -99,7 +99,8 @@ fn read_needs_no_client_id() {
         attempt.bytes
     );
     assert!(!pending.may_have_applied());
-    let result = AttemptResult::Done(QueryResult::Value(None).to_bytes(), None);
+    let result =
+        AttemptResult::Done { bytes: QueryResult::Value(None).to_bytes(), leader_hint: None };
     assert_eq!(clerk.on_result(&mut pending, result), Step::Done(QueryResult::Value(None)));
 }
 
@@ -141,7 +142,7 @@ fn stale_map_is_refreshed_and_lagging_group_bypassed() {
     let (mut pending, step) = clerk.submit(put("0a"));
     let attempt = expect_send(step);
     let step = clerk.on_result(&mut pending, wrong_group(2, 0));
-    assert!(matches!(step, Step::FetchMap(ConfigNum(1), _)), "{step:?}");
+    assert!(matches!(step, Step::FetchMap { newer_than: ConfigNum(1), .. }), "{step:?}");
     clerk.update_map(second_map());
     let next = expect_send(clerk.step(&mut pending));
     assert_eq!((next.gid, &next.bytes), (Gid(2), &attempt.bytes));
@@ -219,7 +220,7 @@ fn unreachable_group_causes_refresh_of_map() {
         tried == [21, 21, 22, 22, 23, 23],
         "a clerk first tries each replica twice",
     );
-    assert!(matches!(step, Step::FetchMap(ConfigNum(2), _)), "{step:?}");
+    assert!(matches!(step, Step::FetchMap { newer_than: ConfigNum(2), .. }), "{step:?}");
     assert!(!pending.may_have_applied());
 }
 
@@ -323,7 +324,7 @@ fn refusal_after_timeout_means_unknown_outcome() {
         (AttemptResult::Error(RequestError::TooLarge), RefusalReason::TooLarge),
         (AttemptResult::Error(RequestError::Malformed), RefusalReason::Malformed),
         (replied(&Response::Refused), RefusalReason::Malformed),
-        (AttemptResult::Done(b("nonsense"), None), RefusalReason::Malformed),
+        (AttemptResult::Done { bytes: b("nonsense"), leader_hint: None }, RefusalReason::Malformed),
     ] {
         let (mut pending, _) = clerk.submit(put("0a"));
         assert_eq!(clerk.on_result(&mut pending, result.clone()), Step::Refused(reason));
@@ -388,7 +389,9 @@ fn request_that_asks_for_a_retry_is_repeated_after_backoff() {
     let mut clerk = clerk(second_map());
     let (mut pending, step) = clerk.submit(TwoShards);
     let attempt = expect_send(step);
-    let next = expect_send(clerk.on_result(&mut pending, AttemptResult::Done(b("later"), None)));
+    let next = expect_send(
+        clerk.on_result(&mut pending, AttemptResult::Done { bytes: b("later"), leader_hint: None }),
+    );
     assert_eq!((next.to, &next.bytes), (attempt.to, &attempt.bytes));
     assert!(!next.delay.is_zero());
 }
@@ -427,7 +430,7 @@ fn newer_configuration_is_fetched_before_a_request_is_split() {
     let (mut pending, _) = clerk.submit(TwoShards);
     assert_eq!(expect_send(clerk.on_result(&mut pending, wrong_group(2, 1))).gid, Gid(1));
     let step = clerk.on_result(&mut pending, wrong_group(3, 0));
-    assert_eq!(step, Step::FetchMap(ConfigNum(2), Duration::ZERO));
+    assert_eq!(step, Step::FetchMap { newer_than: ConfigNum(2), delay: Duration::ZERO });
 }
 
 #[test]
@@ -435,7 +438,8 @@ fn get_goes_to_old_owner_during_migration() {
     let mut clerk = clerk(second_map());
     let (mut pending, _) = clerk.submit(Get(b("0a")));
     let hints = WrongGroup { config: ConfigNum(2), previous_owner: Gid(1) };
-    let result = AttemptResult::Done(QueryResult::WrongGroup(hints).to_bytes(), None);
+    let result =
+        AttemptResult::Done { bytes: QueryResult::WrongGroup(hints).to_bytes(), leader_hint: None };
     assert_eq!(expect_send(clerk.on_result(&mut pending, result)).gid, Gid(1));
 }
 

@@ -23,7 +23,7 @@ fn cursors() -> Vec<TransferCursor> {
     vec![
         TransferCursor::Start,
         TransferCursor::History { last_copied: Version(5), tracked_since: Version(300) },
-        TransferCursor::Keys(b("k"), Version(300)),
+        TransferCursor::Keys { next_key: b("k"), tracked_since: Version(300) },
         TransferCursor::Changes { last_change: Version(300), last_in_history: Version(5) },
         TransferCursor::Sessions(300),
         TransferCursor::Attachment(300),
@@ -56,7 +56,11 @@ fn items() -> Vec<TransferItem> {
             last_deletion: Version(5),
             history_start: Some(Version(3)),
         },
-        TransferItem::Change(Change { key: b("k"), version, write: Write::Set(b("v"), None) }),
+        TransferItem::Change(Change {
+            key: b("k"),
+            version,
+            write: Write::Set { value: b("v"), deadline: None },
+        }),
     ]
 }
 
@@ -239,7 +243,7 @@ fn mid_migration() -> Harness {
     write(harness.group(1), id(300, 2), put("2k", "v"));
     let served = harness.group(1).update_if_serving(ShardId(2), |shard| {
         shard.update_table(shardkv::layer::TableUpdate::StartHistory);
-        shard.write(b"2e", &Write::Set(b("v"), Some(Timestamp(900))));
+        shard.write(b"2e", &Write::Set { value: b("v"), deadline: Some(Timestamp(900)) });
     });
     assert_eq!(served, Ok(()));
     harness.group(1).apply(Command::Migrator(MigratorCommand::ExpireClients(expired(7))));

@@ -233,7 +233,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
 fn next_chunk_is_prefetched_during_install() {
     let mut migrator = Migrator::new(Gid(2));
     let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
-    let midway = || TransferCursor::Keys(b("0b"), Version(3));
+    let midway = || TransferCursor::Keys { next_key: b("0b"), tracked_since: Version(3) };
     let first = TransferChunk { next: midway(), is_caught_up: false, ..caught_up_chunk() };
     let requests = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     let (ids, requests): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
@@ -252,7 +252,7 @@ fn chunk_of_failed_pull_is_ignored() {
     let migrations = waiting_for(vec![incoming(0, 1)]);
     let (id, _) = only(fetches(poll(&mut migrator, &migrations)));
 
-    let midway = || TransferCursor::Keys(b("0b"), Version(3));
+    let midway = || TransferCursor::Keys { next_key: b("0b"), tracked_since: Version(3) };
     let first = TransferChunk { next: midway(), is_caught_up: false, ..caught_up_chunk() };
     let in_flight = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     assert!(

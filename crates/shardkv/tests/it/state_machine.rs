@@ -101,7 +101,7 @@ fn request_to_wrong_group_changes_nothing() {
 #[test]
 fn failed_compare_is_remembered_after_its_cause_disappears() {
     let mut group = group_with_all_shards(4);
-    let cas = || Op::Cas(b("1k"), Expect::Value(b("a")), b("b"));
+    let cas = || Op::Cas { key: b("1k"), expect: Expect::Value(b("a")), value: b("b") };
     let failed = Response::Done(kvpaxos::Response::CompareFailed(None));
     assert_eq!(write(&mut group, id(1, 1), cas()), failed);
     write(&mut group, id(2, 1), put("1k", "a"));

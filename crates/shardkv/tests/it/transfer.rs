@@ -38,7 +38,7 @@ impl Writers {
     /// Returns a random operation. The large values make the keys span several chunks.
     fn op(&mut self, key: Bytes) -> Op {
         match self.rng.below(8) {
-            0 => Op::Cas(key, Expect::Absent, b("first")),
+            0 => Op::Cas { key, expect: Expect::Absent, value: b("first") },
             1 | 2 => Op::Delete(key),
             3 => Op::Append(key, b("+")),
             4 => Op::Put(key, b("small")),

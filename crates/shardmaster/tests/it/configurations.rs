@@ -21,7 +21,9 @@ use shardmaster::{
 fn only_the_latest_100_configurations_are_retained_without_groups() {
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
     for created in 2..MIN_RETAINED_CONFIGS + 3 {
-        let latest = assert_applied(&mut master, Change::SetSharding(Scheme::HashTag, 1)).num;
+        let latest =
+            assert_applied(&mut master, Change::SetSharding { scheme: Scheme::HashTag, shards: 1 })
+                .num;
         let retained = (latest.0 - master.oldest().0 + 1) as usize;
         assert_eq!(retained, created.min(MIN_RETAINED_CONFIGS), "of {created} configurations");
     }
@@ -358,15 +360,24 @@ fn sharding_is_fixed_after_first_join() {
     let mut master = ShardMaster::new(Scheme::HashTag, 256);
     assert_refused(
         &mut master,
-        Change::SetSharding(Scheme::FirstByte, 0),
+        Change::SetSharding { scheme: Scheme::FirstByte, shards: 0 },
         Refusal::InvalidShardCount,
     );
-    let map = assert_applied(&mut master, Change::SetSharding(Scheme::FirstByte, 10));
+    let map =
+        assert_applied(&mut master, Change::SetSharding { scheme: Scheme::FirstByte, shards: 10 });
     assert_eq!((map.assignments.len(), map.scheme), (10, Scheme::FirstByte));
     assert_applied(&mut master, join(&[1]));
-    assert_refused(&mut master, Change::SetSharding(Scheme::HashTag, 16), Refusal::ShardingFixed);
+    assert_refused(
+        &mut master,
+        Change::SetSharding { scheme: Scheme::HashTag, shards: 16 },
+        Refusal::ShardingFixed,
+    );
     assert_applied(&mut master, leave(&[1]));
-    assert_refused(&mut master, Change::SetSharding(Scheme::HashTag, 16), Refusal::ShardingFixed);
+    assert_refused(
+        &mut master,
+        Change::SetSharding { scheme: Scheme::HashTag, shards: 16 },
+        Refusal::ShardingFixed,
+    );
 }
 
 #[test]

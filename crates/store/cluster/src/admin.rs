@@ -142,13 +142,13 @@ impl Admin {
     /// A full group has passed one of these limits by a few percent, so its backup would not fit without
     /// that. Check first that the data [fits](crate::room::Room::shortage). This needs the role `admin`.
     pub async fn while_restoring<T>(&mut self, restore: impl Future<Output = T>) -> T {
-        self.tell_all_nodes(|| Request::Restoring(true)).await;
+        self.tell_all_nodes(|| Request::Restoring { is_running: true }).await;
         let repeat = async {
             loop {
                 sleep(RESTORE_INTERVAL).await;
                 // This finds the nodes that have joined since.
                 self.overview().await;
-                self.tell_all_nodes(|| Request::Restoring(true)).await;
+                self.tell_all_nodes(|| Request::Restoring { is_running: true }).await;
             }
         };
 
@@ -156,7 +156,7 @@ impl Admin {
             result = restore => result,
             never = repeat => never,
         };
-        self.tell_all_nodes(|| Request::Restoring(false)).await;
+        self.tell_all_nodes(|| Request::Restoring { is_running: false }).await;
         result
     }
 

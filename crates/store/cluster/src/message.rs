@@ -56,8 +56,11 @@ pub enum Request {
     CancelRemoval(NodeId),
     /// Asks which groups the node cannot reach now.
     Unreached,
-    /// Tells the node that a restore is running (`true`), or has ended.
-    Restoring(bool),
+    /// Tells the node of a restore.
+    Restoring {
+        /// Whether the restore is running. Otherwise it has ended.
+        is_running: bool,
+    },
 }
 
 impl Request {
@@ -69,7 +72,7 @@ impl Request {
             | Self::Overview
             | Self::Remarks
             | Self::Unreached => Role::Client,
-            Self::Remove(_) | Self::CancelRemoval(_) | Self::Restoring(_) => Role::Admin,
+            Self::Remove(_) | Self::CancelRemoval(_) | Self::Restoring { .. } => Role::Admin,
             Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
         }
     }

@@ -433,7 +433,7 @@ impl fmt::Display for Step {
                 AddLearner(NodeId(id), _) => write!(f, "{group}: added node {id} as a learner"),
                 Promote(NodeId(id)) => write!(f, "{group}: promoted node {id}"),
                 Remove(NodeId(id)) => write!(f, "{group}: removed node {id}"),
-                Move(NodeId(id), address) => write!(f, "{group}: moved node {id} to {address}"),
+                Move { node: NodeId(id), addr } => write!(f, "{group}: moved node {id} to {addr}"),
             },
             Self::Shardmaster { change: shardmaster::Change::Join(groups), .. } => {
                 for gid in groups.keys() {

@@ -123,7 +123,7 @@ async fn set_up(
         Connections::Shard(store) => {
             let store = store.shardkv();
             if let Some(shards) = shards {
-                let change = Change::SetSharding(shardmaster::Scheme::HashTag, shards);
+                let change = Change::SetSharding { scheme: shardmaster::Scheme::HashTag, shards };
                 master_client(store).change(change).await?;
             }
 

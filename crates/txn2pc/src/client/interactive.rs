@@ -356,7 +356,7 @@ impl OpenTxn {
                 Err(Error::Aborted(
                     AbortReason::Conflict(_)
                     | AbortReason::Preempted
-                    | AbortReason::CompareFailed(..),
+                    | AbortReason::CompareFailed { .. },
                 )) => AttemptEnd::Conflict { had_locks },
                 Err(error) => AttemptEnd::Finished(Err(error)),
             },

@@ -11,7 +11,7 @@ fn is_conflict(result: Result<Vec<txn2pc::OpResult>, Error>) -> bool {
     match result {
         Ok(_) => false,
         Err(Error::Aborted(
-            AbortReason::CompareFailed(..) | AbortReason::Conflict(_) | AbortReason::Preempted,
+            AbortReason::CompareFailed { .. } | AbortReason::Conflict(_) | AbortReason::Preempted,
         )) => true,
         other => panic!("unexpected result: {other:?}"),
     }

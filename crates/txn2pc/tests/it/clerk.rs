@@ -78,7 +78,10 @@ fn oversized_or_refused_transaction_is_not_retried() {
     let large = append("0a", &"v".repeat(MAX_VALUE + 1));
     let (_, step) = clerk.submit(ShardRequest::one_key(large, StartTimestamp(1)));
     assert_eq!(step, Step::Refused(RefusalReason::TooLarge));
-    for result in [replied(&Response::Refused), AttemptResult::Done(b("nonsense"), None)] {
+    for result in [
+        replied(&Response::Refused),
+        AttemptResult::Done { bytes: b("nonsense"), leader_hint: None },
+    ] {
         let (mut pending, _) = clerk.submit(update("0a"));
         assert_eq!(clerk.on_result(&mut pending, result), Step::Refused(RefusalReason::Malformed));
     }
@@ -116,7 +119,10 @@ fn blocked_read_is_retried_only_if_it_has_one_key() {
     let [one_key, two_keys] = [vec![b("0a")], vec![b("0a"), b("0b")]].map(|keys| {
         let (mut pending, _) =
             clerk.submit(ShardRequest::Query(vec![ShardId(0)], Query::Read(keys)));
-        clerk.on_result(&mut pending, AttemptResult::Done(blocked.to_bytes(), None))
+        clerk.on_result(
+            &mut pending,
+            AttemptResult::Done { bytes: blocked.to_bytes(), leader_hint: None },
+        )
     });
     expect_send(one_key);
     assert_eq!(two_keys, Step::Done(ShardReply::QueryResult(blocked)));

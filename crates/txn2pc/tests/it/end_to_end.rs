@@ -210,7 +210,10 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
         ops: vec![put("a", "no"), put("b", "no")],
     };
     let failed = client.txn(compare("c", Compare::Exists)).await;
-    assert_eq!(failed, Err(Error::Aborted(AbortReason::CompareFailed(b("c"), None))));
+    assert_eq!(
+        failed,
+        Err(Error::Aborted(AbortReason::CompareFailed { key: b("c"), version: None }))
+    );
 
     let add = Op::Add { delta: 1, min: 0, max: 9 };
     let ops = vec![(b("a"), add), put("b", "no"), put("c", "no")];

@@ -60,8 +60,8 @@ fn op_results() -> Vec<OpResult> {
 
 fn abort_reasons() -> Vec<AbortReason> {
     vec![
-        AbortReason::CompareFailed(b("k"), Some(Version(300))),
-        AbortReason::CompareFailed(b("k"), None),
+        AbortReason::CompareFailed { key: b("k"), version: Some(Version(300)) },
+        AbortReason::CompareFailed { key: b("k"), version: None },
         AbortReason::TooLarge,
         AbortReason::NoSpace(protocol::NodeId(1)),
         AbortReason::NotANumber(b("k")),
@@ -113,7 +113,7 @@ fn items() -> Vec<ShardTxnsItem> {
         participants: participants.clone(),
         start_ts: StartTimestamp(300),
         writes: keyed(vec![
-            Write::Set(b("v"), Some(Timestamp(300))),
+            Write::Set { value: b("v"), deadline: Some(Timestamp(300)) },
             Write::Append(b("v")),
             Write::Deadline(None),
             Write::Delete,

@@ -161,7 +161,11 @@ async fn client_that_started_before_first_group_uses_final_sharding() {
     let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1, 2]]).await;
     let client = cluster.txn_client(1);
     client.shardkv().open_request().await.expect("a map and an id");
-    cluster.master().change(Change::SetSharding(Scheme::FirstByte, 2)).await.expect("two shards");
+    cluster
+        .master()
+        .change(Change::SetSharding { scheme: Scheme::FirstByte, shards: 2 })
+        .await
+        .expect("two shards");
     cluster.join(1).await;
     cluster.join(2).await;
     client.txn(on_each_key(&["0a", "1a"], Op::Put(b("v")))).await.expect("a commit");

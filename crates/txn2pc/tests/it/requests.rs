@@ -31,7 +31,7 @@ async fn update_applies_all_operations_or_none() {
     );
     assert_eq!(
         update(vec![Op::Delete]).await,
-        Ok(Err(AbortReason::CompareFailed(b("n"), Some(Version(2)))))
+        Ok(Err(AbortReason::CompareFailed { key: b("n"), version: Some(Version(2)) }))
     );
     let large = Op::Put(vec![0; MAX_VALUE + 1].into());
     assert_eq!(update(vec![large]).await, Err(shardkv::Error::TooLarge));
@@ -54,7 +54,11 @@ async fn update_that_reaches_no_replica_is_not_applied() {
 #[tokio::test]
 async fn request_over_too_many_shards_is_too_large() {
     let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1]]).await;
-    cluster.master().change(Change::SetSharding(Scheme::HashTag, MAX_SHARDS)).await.expect("set");
+    cluster
+        .master()
+        .change(Change::SetSharding { scheme: Scheme::HashTag, shards: MAX_SHARDS })
+        .await
+        .expect("set");
     cluster.join(1).await;
     let ops = (0..2 * MAX_PARTICIPANTS).map(|key| (key.to_string().into(), Op::Get)).collect();
     let body = MiniTransaction { compares: Vec::new(), ops };

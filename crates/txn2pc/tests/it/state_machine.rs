@@ -188,7 +188,10 @@ fn abort_is_remembered_after_its_cause_disappears() {
         compares: vec![(b("1k"), Compare::Exists)],
         ops: vec![(b("1k"), Op::Delete)],
     };
-    let failed = Response::Outcome(Outcome::Aborted(AbortReason::CompareFailed(b("1k"), None)));
+    let failed = Response::Outcome(Outcome::Aborted(AbortReason::CompareFailed {
+        key: b("1k"),
+        version: None,
+    }));
     assert_eq!(exec(&mut group, id(1, 1), delete_if_exists.clone()), failed);
     exec(&mut group, id(2, 1), append("1k", "a"));
     assert_eq!(exec(&mut group, id(1, 1), delete_if_exists.clone()), failed);

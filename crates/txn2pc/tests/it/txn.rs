@@ -42,7 +42,7 @@ fn compares_are_evaluated_before_operations() {
         assert!(planned(&[(key, holds)], &[("a", Op::Delete)]).is_ok());
         let failed = planned(&[(key, fails)], &[("a", Op::Delete)]);
         assert!(
-            matches!(failed, Err(AbortReason::CompareFailed(failed_key, _)) if failed_key == b(key))
+            matches!(failed, Err(AbortReason::CompareFailed { key: failed_key, .. }) if failed_key == b(key))
         );
     }
 }
@@ -69,7 +69,7 @@ fn operations_see_earlier_ones_and_writes_are_merged() {
     let writes = [
         (b("a"), Write::Append(b("+-"))),
         (b("x"), Write::Delete),
-        (b("n"), Write::Set(b("0!"), None)),
+        (b("n"), Write::Set { value: b("0!"), deadline: None }),
     ];
     assert_eq!(plan.writes, writes);
 

@@ -12,7 +12,7 @@ fn encodings_match_golden_bytes() {
     table.skip_to(Version(300));
     table.start_history();
     table.write(b"d", &Write::Delete);
-    table.write(b"k", &Write::Set(b("v"), Some(Timestamp(5))));
+    table.write(b"k", &Write::Set { value: b("v"), deadline: Some(Timestamp(5)) });
     table.write(b"k", &Write::Append(b("w")));
     table.write(b"k", &Write::Deadline(Some(Timestamp(900))));
     let bytes = codec::encode(&table, u64::MAX).expect("the table encodes");

@@ -28,7 +28,7 @@ fn position_outside_the_history_is_compacted() {
 #[test]
 fn mirror_equals_the_table_whenever_it_was_listed() {
     let writes = [
-        Write::Set(b("a"), None),
+        Write::Set { value: b("a"), deadline: None },
         Write::Append(b("b")),
         Write::Deadline(Some(Timestamp(9))),
         Write::Delete,

@@ -23,5 +23,5 @@ fn b(text: &str) -> Bytes {
 }
 
 fn put(table: &mut Table, key: &str) {
-    table.write(key.as_bytes(), &Write::Set(b("v"), None));
+    table.write(key.as_bytes(), &Write::Set { value: b("v"), deadline: None });
 }

@@ -24,7 +24,7 @@ fn values_of_all_sizes_match_a_plain_map_also_in_earlier_clones() {
                 0 => Write::Delete,
                 1 => Write::Deadline(deadline),
                 2 if map.contains_key(&key) => Write::Append(value),
-                _ => Write::Set(value, deadline),
+                _ => Write::Set { value, deadline },
             };
             table.write(&key, &write);
             Change { key: key.clone(), version: table.last_version(), write }.apply_to(&mut map);
@@ -61,7 +61,7 @@ fn values_of_all_sizes_match_a_plain_map_also_in_earlier_clones() {
 fn tables_that_differ_only_in_a_value_are_unequal() {
     let [first, second] = ["a", "b"].map(|value| {
         let mut table = Table::default();
-        table.write(b"k", &Write::Set(b(value), None));
+        table.write(b"k", &Write::Set { value: b(value), deadline: None });
         table
     });
     assert_ne!(first, second);
@@ -85,8 +85,8 @@ fn appends_between_reads_copy_each_byte_only_a_few_times() {
 #[test]
 fn damaged_encoding_is_refused_or_can_be_read() {
     let mut table = Table::default();
-    table.write(b"a", &Write::Set(b(""), None));
-    table.write(b"b", &Write::Set(vec![0; 2000].into(), Some(Timestamp(1))));
+    table.write(b"a", &Write::Set { value: b(""), deadline: None });
+    table.write(b"b", &Write::Set { value: vec![0; 2000].into(), deadline: Some(Timestamp(1)) });
     let intact = codec::encode(&table, u64::MAX).unwrap();
     for (index, bit) in (0..64).flat_map(|index| (0..8).map(move |bit| (index, bit))) {
         let mut damaged = intact.clone();

@@ -72,7 +72,10 @@ fn scan_page_is_bounded_in_keys_and_bytes() {
     // The page ends with the value that reaches the byte limit.
     let mut table = Table::default();
     for n in 0..4 {
-        table.write(&[b'l', n], &Write::Set(vec![0; MAX_PAGE_BYTES / 2].into(), None));
+        table.write(
+            &[b'l', n],
+            &Write::Set { value: vec![0; MAX_PAGE_BYTES / 2].into(), deadline: None },
+        );
     }
     assert_eq!(page_sizes(&table, "l", Projection::Values), [2, 2]);
     assert_eq!(page_sizes(&table, "l", Projection::Keys), [4]);

@@ -34,7 +34,7 @@ fn skipping_never_lowers_the_last_version() {
 fn key_expires_at_its_latest_deadline() {
     let mut table = Table::default();
     for key in [b"a", b"b", b"c", b"d", b"e", b"f"] {
-        table.write(key, &Write::Set(b("v"), Some(Timestamp(20))));
+        table.write(key, &Write::Set { value: b("v"), deadline: Some(Timestamp(20)) });
     }
     let expire = |expiry: Expiry| Write::Deadline(expiry.deadline(Timestamp(15)));
     table.write(b"a", &expire(Expiry::In(Duration::from_micros(15))));
@@ -62,7 +62,7 @@ fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
             let deadline = rng.chance(500).then(|| Timestamp(rng.below(3)));
             match rng.below(7) {
                 0 => {
-                    table.write(&key, &Write::Set(value, deadline));
+                    table.write(&key, &Write::Set { value, deadline });
                 }
                 1 => {
                     table.write(&key, &Write::Append(value));

@@ -136,13 +136,17 @@ fn voter_that_the_majority_needs_moves_only_to_the_address_in_use() {
     let (mut group, [leader, dead, needed]) = Group::elect(with_addresses);
     group.isolate(dead);
     group.run(1000);
-    let refusal = group.change(leader, MembershipChange::Move(id(needed), "typo".into()));
+    let refusal =
+        group.change(leader, MembershipChange::Move { node: id(needed), addr: "typo".into() });
     assert_eq!(
         refusal,
         Err(RequestError::Refused(ChangeError::NoMajority { unhealthy: id(dead) }))
     );
     let in_use = format!("old:{needed}");
-    assert_eq!(group.change(leader, MembershipChange::Move(id(needed), in_use)), Ok(1));
+    assert_eq!(
+        group.change(leader, MembershipChange::Move { node: id(needed), addr: in_use }),
+        Ok(1)
+    );
 }
 
 #[test]
@@ -199,7 +203,10 @@ fn newer_of_the_configured_and_the_moved_address_counts() {
         group.node(follower).address(id(leader)).unwrap().to_owned()
     };
 
-    assert_eq!(group.change(leader, MembershipChange::Move(id(leader), "moved".into())), Ok(1));
+    assert_eq!(
+        group.change(leader, MembershipChange::Move { node: id(leader), addr: "moved".into() }),
+        Ok(1)
+    );
     assert_eq!(address(&mut group), "moved", "an old configuration does no harm");
 
     let (new, add) = group.join();
@@ -212,9 +219,15 @@ fn newer_of_the_configured_and_the_moved_address_counts() {
     group.configure = |_| {};
     assert_eq!(address(&mut group), "new", "the address is noted");
 
-    assert_eq!(group.change(leader, MembershipChange::Move(id(leader), "again".into())), Ok(3));
+    assert_eq!(
+        group.change(leader, MembershipChange::Move { node: id(leader), addr: "again".into() }),
+        Ok(3)
+    );
     assert_eq!(address(&mut group), "again");
-    assert_eq!(group.change(leader, MembershipChange::Move(id(leader), String::new())), Ok(4));
+    assert_eq!(
+        group.change(leader, MembershipChange::Move { node: id(leader), addr: String::new() }),
+        Ok(4)
+    );
     assert_eq!(address(&mut group), "new", "an empty address never counts");
 }
 
@@ -226,7 +239,9 @@ fn current_address_overrides_an_earlier_move_but_not_a_later_one() {
     });
     let configured = format!("old:{leader}");
     for moved in ["first", "second"] {
-        group.change(leader, MembershipChange::Move(id(leader), moved.into())).unwrap();
+        group
+            .change(leader, MembershipChange::Move { node: id(leader), addr: moved.into() })
+            .unwrap();
         assert_eq!(group.node(follower).address(id(leader)), Some(moved));
         group.restart(follower, 0);
         group.run(1000);

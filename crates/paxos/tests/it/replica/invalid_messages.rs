@@ -19,8 +19,14 @@ fn requests(number: u64) -> Vec<Request> {
     let done = vec![(N1, slot), (N2, slot), (N3, slot)];
     let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
     vec![
-        stamped(PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot::END }, None)),
-        stamped(PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot(0) }, None)),
+        stamped(PeerRequest::Prepare {
+            prepare: Prepare { ballot, slots: slot..Slot::END },
+            released: None,
+        }),
+        stamped(PeerRequest::Prepare {
+            prepare: Prepare { ballot, slots: slot..Slot(0) },
+            released: None,
+        }),
         prepare(super::ballot(7, N1)),
         stamped(Heartbeat {
             ballot,

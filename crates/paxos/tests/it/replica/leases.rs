@@ -43,7 +43,8 @@ fn follower() -> Harness {
 }
 
 fn promises(node: &mut Harness, ballot: Ballot, released: Option<Ballot>) -> bool {
-    let prepare = PeerRequest::Prepare(Prepare { ballot, slots: Slot(0)..Slot::END }, released);
+    let prepare =
+        PeerRequest::Prepare { prepare: Prepare { ballot, slots: Slot(0)..Slot::END }, released };
     matches!(node.call(Some(ballot.node), stamped(prepare)), Some(Reply::Promise(_)))
 }
 

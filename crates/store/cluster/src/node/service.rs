@@ -50,7 +50,7 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
         Request::Overview => Reply::Overview(Box::new(overview()?)),
         Request::Remarks => Reply::Remarks(host.config.remarks.clone()),
         Request::Unreached => Reply::Unreached(handover::unreached(host).await),
-        Request::Restoring(is_running) => {
+        Request::Restoring { is_running } => {
             let until = is_running.then(|| tokio::time::Instant::now() + RESTORE_LEASE);
             host.restoring_until.send_replace(until);
             Reply::Noted

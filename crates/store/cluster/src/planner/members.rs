@@ -116,7 +116,8 @@ fn correct_address(
         if !has_moved(view, leader, node) {
             continue;
         }
-        let change = MembershipChange::Move(node, view.registry.nodes[&node].address.clone());
+        let addr = view.registry.nodes[&node].address.clone();
+        let change = MembershipChange::Move { node, addr };
         let address_user = match leader.membership.apply(&change) {
             Err(ChangeError::AddressInUse(address_user)) => Some(address_user),
             _ => None,
@@ -152,7 +153,7 @@ fn claim_address(
     match leader.membership.apply(&change) {
         Err(ChangeError::AddressInUse(old)) if is_gone(old) => Some(MembershipChange::Remove(old)),
         Err(ChangeError::AddressInUse(other)) if has_moved(view, leader, other) => {
-            Some(MembershipChange::Move(other, String::new()))
+            Some(MembershipChange::Move { node: other, addr: String::new() })
         }
         Err(_) => None,
         Ok(_) => Some(change),

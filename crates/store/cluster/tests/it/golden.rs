@@ -177,7 +177,7 @@ fn messages_match_golden_bytes() {
             Request::Remarks,
             Request::CancelRemoval(NODE),
             Request::Unreached,
-            Request::Restoring(true),
+            Request::Restoring { is_running: true },
         ],
         variants!(Request:
             "describe" => Request::Describe(..),
@@ -188,7 +188,7 @@ fn messages_match_golden_bytes() {
             "remarks" => Request::Remarks,
             "cancel removal" => Request::CancelRemoval(..),
             "unreached" => Request::Unreached,
-            "restoring" => Request::Restoring(..),
+            "restoring" => Request::Restoring { .. },
         ),
     );
 

@@ -308,7 +308,7 @@ fn unreached_member_gives_its_address_up_when_three_have_rotated() {
             Step::Members { group: GROUP_1, change, .. } => Some(change),
             _ => None,
         });
-        assert_eq!(change, Some(MembershipChange::Move(unreached, String::new())));
+        assert_eq!(change, Some(MembershipChange::Move { node: unreached, addr: String::new() }));
     }
 }
 

@@ -71,7 +71,7 @@ impl Client {
                 [OpResult::Written(version), _] => Ok(Ok(version)),
                 _ => Err(Error::OutcomeUnknown),
             },
-            Err(AbortReason::CompareFailed(_, current)) => Ok(Err(current)),
+            Err(AbortReason::CompareFailed { version: current, .. }) => Ok(Err(current)),
             Err(reason) => Err(not_applied(reason)),
         }
     }

@@ -78,6 +78,7 @@ fn next_deadline(shard: &Shard<ShardTxns>, now: Timestamp) -> Option<Timestamp> 
 pub(super) fn has_deadlines(shard: &Shard<ShardTxns>) -> bool {
     let mut writes = shard.attachment.intents.values().flat_map(|intent| &intent.writes);
     shard.table().deadlines().next().is_some()
-        || writes
-            .any(|(_, write)| matches!(write, Write::Set(_, Some(_)) | Write::Deadline(Some(_))))
+        || writes.any(|(_, write)| {
+            matches!(write, Write::Set { deadline: Some(_), .. } | Write::Deadline(Some(_)))
+        })
 }

@@ -168,7 +168,8 @@ async fn key_expires_after_a_failover_and_not_early() {
     let written = client.cas_expiring(b("leader"), Expect::Absent, b("me"), expiry).await;
     written.expect("a reply").expect("the key was absent");
     cluster.kill(leader(connect(&cluster, 1).await).await);
-    let Write::Set(_, Some(deadline)) = watch.next().await.expect("the put").write else {
+    let Write::Set { deadline: Some(deadline), .. } = watch.next().await.expect("the put").write
+    else {
         panic!("the put has no deadline")
     };
     assert_eq!(watch.next().await.expect("the expiry").write, Write::Delete);

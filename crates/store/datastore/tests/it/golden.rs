@@ -29,7 +29,11 @@ fn entry() -> Entry {
 }
 
 fn change() -> Change {
-    Change { key: b("k"), version: Version(300), write: Write::Set(b("v"), None) }
+    Change {
+        key: b("k"),
+        version: Version(300),
+        write: Write::Set { value: b("v"), deadline: None },
+    }
 }
 
 fn page() -> Page {

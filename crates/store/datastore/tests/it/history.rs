@@ -50,7 +50,10 @@ fn transaction_is_recorded_at_its_commit_and_an_abort_never() {
     let [(ShardId(0), change)] = &changes(group, &[(0, 0)]).changes[..] else {
         panic!("one change")
     };
-    assert_eq!((change.version, &change.write), (Version(1), &Write::Set(b("x"), None)));
+    assert_eq!(
+        (change.version, &change.write),
+        (Version(1), &Write::Set { value: b("x"), deadline: None })
+    );
 }
 
 #[test]

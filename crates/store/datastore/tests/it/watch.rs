@@ -21,7 +21,7 @@ fn watched_table() -> Table {
 }
 
 fn put(table: &mut Table, key: &str) {
-    table.write(key.as_bytes(), &Write::Set(b("v"), None));
+    table.write(key.as_bytes(), &Write::Set { value: b("v"), deadline: None });
 }
 
 fn query(prefix: &str, after: u64) -> ChangesQuery {

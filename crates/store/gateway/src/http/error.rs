@@ -59,7 +59,7 @@ impl Error {
         use AbortReason::{CompareFailed, NotANumber, OutOfBounds, StaleToken};
         let mut error = Self::unavailable(format!("not applied: {reason}"));
         match reason {
-            CompareFailed(key, _) | NotANumber(key) | OutOfBounds(key) | StaleToken(key) => {
+            CompareFailed { key, .. } | NotANumber(key) | OutOfBounds(key) | StaleToken(key) => {
                 error.status = status;
                 error.body["key"] = json!(Data(key));
             }

@@ -43,7 +43,10 @@ pub(super) async fn get(
     };
 
     if headers.get(header::IF_MATCH).is_some_and(|tags| !lists_version(tags, version)) {
-        return Err(precondition_failed(AbortReason::CompareFailed(key, Some(version))));
+        return Err(precondition_failed(AbortReason::CompareFailed {
+            key,
+            version: Some(version),
+        }));
     }
     let expiry = AppendHeaders(deadline.map(|deadline| ("synod-expires-at", json::time(deadline))));
     if headers.get(header::IF_NONE_MATCH).is_some_and(|tags| lists_version(tags, version)) {

@@ -136,7 +136,7 @@ impl Watcher {
 
 fn describe(Change { key, version, write }: Change) -> Value {
     let (kind, value, deadline) = match write {
-        Write::Set(value, deadline) => ("put", Some(value), deadline),
+        Write::Set { value, deadline } => ("put", Some(value), deadline),
         Write::Append(tail) => ("append", Some(tail), None),
         Write::Deadline(deadline) => ("expire", None, deadline),
         Write::Delete => ("delete", None, None),

@@ -225,7 +225,7 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
                 Scheme::HashTag => shardmaster::Scheme::HashTag,
                 Scheme::FirstByte => shardmaster::Scheme::FirstByte,
             };
-            admin.reconfigure(Change::SetSharding(scheme, shards), Until::Committed).await
+            admin.reconfigure(Change::SetSharding { scheme, shards }, Until::Committed).await
         }
     }
 }

@@ -166,7 +166,7 @@ impl Listing {
         let mut on_page = |page: Vec<(Bytes, Entry)>| {
             for (key, Entry { value, version, deadline }) in page {
                 versions.insert(key.clone(), version);
-                let change = Change { key, version, write: Write::Set(value, deadline) };
+                let change = Change { key, version, write: Write::Set { value, deadline } };
                 output::print_line(format_change(&change, format))?;
             }
             Ok(())
@@ -182,7 +182,7 @@ impl Listing {
     fn apply(&mut self, Change { key, version, write }: &Change) -> bool {
         match (self.versions.get(key), write) {
             (Some(listed), _) if listed >= version => false,
-            (_, Write::Set(..)) => {
+            (_, Write::Set { .. }) => {
                 self.versions.insert(key.clone(), *version);
                 true
             }
@@ -246,7 +246,7 @@ impl PositionFile {
 
 fn format_change(Change { key, version, write }: &Change, format: Format) -> String {
     let (kind, value, deadline) = match write {
-        Write::Set(value, deadline) => ("put", Some(value), *deadline),
+        Write::Set { value, deadline } => ("put", Some(value), *deadline),
         Write::Append(tail) => ("append", Some(tail), None),
         Write::Deadline(deadline) => ("expire", None, *deadline),
         Write::Delete => ("delete", None, None),

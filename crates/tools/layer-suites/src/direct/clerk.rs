@@ -39,5 +39,5 @@ pub fn expect_send(step: Step<impl Debug>) -> Attempt {
 }
 
 pub fn replied(response: &impl Codec) -> AttemptResult {
-    AttemptResult::Done(response.to_bytes(), None)
+    AttemptResult::Done { bytes: response.to_bytes(), leader_hint: None }
 }

@@ -166,7 +166,7 @@ impl TxnScheduler {
         // Only a `Set` holds the whole new value. After any other write, the read waits for the log.
         let intent = cx.participant.group.shard_for_key(key)?.attachment.intents.get(&blocker)?;
         let (_, write) = intent.writes.iter().find(|(written, _)| written == key)?;
-        let Write::Set(value, deadline) = write else { return None };
+        let Write::Set { value, deadline } = write else { return None };
         if value.len() > MAX_PASSED_VALUE_BYTES {
             return None;
         }

@@ -125,7 +125,7 @@ pub(crate) fn to_command(write: Invocation) -> Command {
         Invocation::Delete { key } => Command::Delete(key.into()),
         Invocation::Cas { key, expect, value } => {
             let expect = expect.map_or(Expect::Absent, |value| Expect::Value(value.into()));
-            Command::Cas(key.into(), expect, value.into())
+            Command::Cas { key: key.into(), expect, value: value.into() }
         }
         Invocation::Get { .. } | Invocation::Txn { .. } => unreachable!("{write:?} is no write"),
     }

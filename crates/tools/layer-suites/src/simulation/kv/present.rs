@@ -116,7 +116,7 @@ impl Service for KvStore {
         let mut earlier = self.group.checker.log.iter().take(slot.0 as usize).rev();
         if !earlier.any(|entry| entry.commands.contains(command)) {
             let is_idle =
-                matches!(write, Command::Cas(..)) && step.before.state == step.after.state;
+                matches!(write, Command::Cas { .. }) && step.before.state == step.after.state;
             let result = if is_idle { " (no value changes)" } else { "" };
             let clause = format!("applies “{}”{result}", command_text(&write));
             return Some(Effect::new(clause, rules::APPLY));
@@ -137,8 +137,8 @@ pub(crate) fn command_text(command: &Command) -> String {
         Command::Put(key, value) => format!("put {} {}", text(key), text(value)),
         Command::Append(key, value) => format!("append {} {}", text(key), text(value)),
         Command::Delete(key) => format!("delete {}", text(key)),
-        Command::Cas(key, Expect::Value(old), new) => cas_text(key, old, new),
-        Command::Cas(key, _, value) => format!("cas {} {}", text(key), text(value)),
+        Command::Cas { key, expect: Expect::Value(old), value: new } => cas_text(key, old, new),
+        Command::Cas { key, value, .. } => format!("cas {} {}", text(key), text(value)),
         Command::PutMany(pairs) => format!("put {} keys", pairs.len()),
     }
 }

@@ -296,7 +296,7 @@ fn value_text<S: Service>(node: NodeId, value: &Value) -> String {
 fn paxos_request<S: Service>(system: &S, node: NodeId, request: &core::Request) -> Label {
     let label = |text: String, rule| Label::new(Tone::Request, text).rule(rule);
     match request {
-        core::Request::Peer(_, PeerRequest::Prepare(prepare, _)) => {
+        core::Request::Peer(_, PeerRequest::Prepare { prepare, .. }) => {
             label(format!("Prepare {}", prepare.ballot), rules::PREPARE)
         }
         core::Request::Peer(_, PeerRequest::Accept(accept)) => label(
@@ -379,7 +379,7 @@ fn change_text(change: &MembershipChange) -> String {
         MembershipChange::AddLearner(node, _) => format!("Add learner {node}"),
         MembershipChange::Promote(node) => format!("Promote {node}"),
         MembershipChange::Remove(node) => format!("Remove {node}"),
-        MembershipChange::Move(node, _) => format!("Move {node}"),
+        MembershipChange::Move { node, .. } => format!("Move {node}"),
     }
 }
 

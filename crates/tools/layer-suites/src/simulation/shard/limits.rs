@@ -66,7 +66,7 @@ fn shorten(timeout: &mut Duration, shortest_millis: u64, rng: &mut Rng, rate: u6
 impl ShardedStore {
     /// Hits a probe if `result` says that the client's session is full.
     pub(super) fn probe_full_session(&mut self, request: &ClientRequest, result: &AttemptResult) {
-        let AttemptResult::Done(bytes, _) = result else { return };
+        let AttemptResult::Done { bytes, .. } = result else { return };
         let is_full = *bytes == shardkv::Response::SessionFull.to_bytes();
         #[cfg(feature = "txn2pc")]
         let is_full = is_full || *bytes == txn2pc::Response::SessionFull.to_bytes();

@@ -159,7 +159,9 @@ impl ShardedStore {
         }
 
         let result = match reply {
-            Reply::Done(done) => AttemptResult::Done(done.bytes, done.leader_hint),
+            Reply::Done(done) => {
+                AttemptResult::Done { bytes: done.bytes, leader_hint: done.leader_hint }
+            }
             Reply::Error(error) => AttemptResult::Error(error),
             Reply::Members(members) => AttemptResult::Members(members),
             _ => return,
