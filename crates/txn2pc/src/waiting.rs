@@ -110,8 +110,8 @@ impl Scheduler<Participant> for TxnScheduler {
         // These events concern every layer, so they also go on to the next `match`.
         match &event {
             Event::Wake => self.on_wake(cx),
-            Event::Leading(true) => self.on_leader_start(cx),
-            Event::Leading(false) => self.on_leader_stop(cx),
+            Event::StartedLeading => self.on_leader_start(cx),
+            Event::StoppedLeading => self.on_leader_stop(cx),
             Event::Skipped(request) => self.wake_locking_reads(cx, request),
             _ => {}
         }

@@ -81,8 +81,8 @@ impl Scheduler<LockStateMachine> for LockScheduler {
     ) {
         match event {
             Event::Wake => self.on_wake(now.local, machine, out),
-            Event::Leading(true) => self.start_epoch(),
-            Event::Leading(false) => self.step_down(out),
+            Event::StartedLeading => self.start_epoch(),
+            Event::StoppedLeading => self.step_down(out),
             // Clients retry until the first epoch has set the policy.
             Event::Command(request, LogEntry::Client(_)) if machine.epoch == 0 => {
                 out.push(Action::Reject(request));

@@ -276,7 +276,7 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
     };
 
     machine.apply(OPEN);
-    step(&machine, Event::Leading(true));
+    step(&machine, Event::StartedLeading);
     let applied = Event::Applied(Pending::own(&new_epoch), machine.apply(new_epoch.clone()));
     step(&machine, applied);
 

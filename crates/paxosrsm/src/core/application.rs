@@ -249,7 +249,8 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     }
 
     fn set_leading(&mut self, is_leading: bool, out: &mut Vec<Action>) {
-        self.step(Event::Leading(is_leading), out);
+        let event = if is_leading { Event::StartedLeading } else { Event::StoppedLeading };
+        self.step(event, out);
     }
 
     fn deadline(&self) -> Option<Time> {

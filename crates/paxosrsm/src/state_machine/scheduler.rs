@@ -40,7 +40,7 @@
 //!                 self.due = None;
 //!                 out.extend(self.held.drain(..).map(Action::Propose));
 //!             }
-//!             Event::Leading(false) => out.extend(self.held.drain(..).map(Action::Reject)),
+//!             Event::StoppedLeading => out.extend(self.held.drain(..).map(Action::Reject)),
 //!             event => event.proceed(out),
 //!         }
 //!     }
@@ -157,8 +157,10 @@ pub enum Event<M: StateMachine> {
     Evaluated(Pending, M::QueryResult),
     /// All commands of a log entry are applied. Followers get this event too.
     EntryApplied,
-    /// This replica has started or stopped leading. When it stops, reject all held requests.
-    Leading(bool),
+    /// This replica has become the leader.
+    StartedLeading,
+    /// This replica is no longer the leader. Reject all held requests.
+    StoppedLeading,
     /// Time has passed. This event comes at the deadline, and before any other event of a later time.
     Wake,
 }
@@ -194,7 +196,7 @@ impl<M: StateMachine> Event<M> {
             Self::Applied(request, response) => Action::Reply(request, response.to_bytes()),
             Self::Evaluated(request, result) => Action::Reply(request, result.to_bytes()),
             Self::Skipped(request) => Action::Reject(request),
-            Self::EntryApplied | Self::Leading(_) | Self::Wake => return,
+            Self::EntryApplied | Self::StartedLeading | Self::StoppedLeading | Self::Wake => return,
         };
         out.push(action);
     }
@@ -247,7 +249,8 @@ impl<M: StateMachine> Event<M> {
             },
             Self::Skipped(request) => Event::Skipped(request),
             Self::EntryApplied => Event::EntryApplied,
-            Self::Leading(is_leading) => Event::Leading(is_leading),
+            Self::StartedLeading => Event::StartedLeading,
+            Self::StoppedLeading => Event::StoppedLeading,
             Self::Wake => Event::Wake,
         };
         scheduler.step(now, inner, event, out);

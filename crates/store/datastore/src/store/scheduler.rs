@@ -65,11 +65,11 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         // An arm that keeps the event's request returns. All other events are passed down.
         match event {
             Event::Wake => self.on_wake(now, out),
-            Event::Leading(true) => {
+            Event::StartedLeading => {
                 self.is_leader = true;
                 self.set_timers(now.local, store);
             }
-            Event::Leading(false) => {
+            Event::StoppedLeading => {
                 self.is_leader = false;
                 self.backup = None;
                 self.timer.set_next_deadline(None);

@@ -106,13 +106,13 @@ fn read_is_held_only_while_its_leader_can_delete_the_key() {
     let group = group_with_backlog();
     let mut scheduler = LoneScheduler::default();
     let is_held = |scheduler: &mut LoneScheduler, key| {
-        scheduler.step(&group, Event::Leading(true));
+        scheduler.step(&group, Event::StartedLeading);
         scheduler.step(&group, Event::Query(Pending::own(&get(key)), get(key))).is_none()
     };
     scheduler.epoch = Some(LATER);
     scheduler.step(&group, Event::Wake);
     assert!(!is_held(&mut scheduler, "0stays") && is_held(&mut scheduler, "0last"));
-    assert!(matches!(scheduler.step(&group, Event::Leading(false)), Some(Action::Reject(_))));
+    assert!(matches!(scheduler.step(&group, Event::StoppedLeading), Some(Action::Reject(_))));
     assert!(is_held(&mut scheduler, "0last"));
     scheduler.epoch = None;
     assert!(matches!(scheduler.step(&group, Event::Wake), Some(Action::Read(_))));

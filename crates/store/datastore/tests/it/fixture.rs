@@ -161,7 +161,7 @@ pub struct LoneScheduler {
 impl LoneScheduler {
     pub fn new(group: &Store) -> Self {
         let mut leader = Self::default();
-        leader.step(group, Event::Leading(true));
+        leader.step(group, Event::StartedLeading);
         leader
     }
 

@@ -173,8 +173,8 @@ impl Scheduler<Spy> for SpyScheduler {
             Event::Skipped(_) => "Skipped",
             Event::Evaluated(..) => "Evaluated",
             Event::EntryApplied => "EntryApplied",
-            Event::Leading(true) => "Leading(true)",
-            Event::Leading(false) => "Leading(false)",
+            Event::StartedLeading => "StartedLeading",
+            Event::StoppedLeading => "StoppedLeading",
             Event::Wake => "Wake",
         };
         note_call(name);
@@ -210,7 +210,7 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
 
     leader.call(None, Request::WallClock(Duration::from_secs(1)));
     leader.run_until(Time(2 * ALARM.0));
-    assert_called(&["Leading(true)", "Wake"]);
+    assert_called(&["StartedLeading", "Wake"]);
     let is_alarm =
         |output: &Output| matches!(output, Output::Notification(text) if text == "alarm");
     assert!(leader.outputs.iter().any(is_alarm), "no step at the deadline had the group's time");
@@ -243,8 +243,8 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
 
     // A single node never stops leading.
     let mut scheduler = StoreScheduler::<SpyScheduler>::default();
-    scheduler.step(Now::default(), &store(), Event::Leading(false), &mut Vec::new());
-    assert_called(&["Leading(false)"]);
+    scheduler.step(Now::default(), &store(), Event::StoppedLeading, &mut Vec::new());
+    assert_called(&["StoppedLeading"]);
 }
 
 #[test]

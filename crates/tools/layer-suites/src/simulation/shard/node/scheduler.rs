@@ -46,7 +46,8 @@ impl<M: GroupMachine, S: Scheduler<Machine>> Scheduler<Machine> for Either<M, S>
             Event::Evaluated(request, result) => Event::Evaluated(request, decode(result)),
             Event::Skipped(request) => Event::Skipped(request),
             Event::EntryApplied => Event::EntryApplied,
-            Event::Leading(is_leading) => Event::Leading(is_leading),
+            Event::StartedLeading => Event::StartedLeading,
+            Event::StoppedLeading => Event::StoppedLeading,
             Event::Wake => Event::Wake,
         };
         self.own.step(now, group, event, out);
