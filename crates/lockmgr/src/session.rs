@@ -1,4 +1,13 @@
 //! A client session: acquires and releases locks, renews its lease and reports lost locks.
+//!
+//! Two background tasks keep the client and the service in agreement about who holds a lock:
+//!
+//! - `keep_alive` renews the lease. The client counts from the time at which it *sent* the renewal. A lease
+//!   of 10 s whose renewal is sent at second 3 and arrives at second 4 ends at 13 for the client, and at 14
+//!   for the leader. So the client stops relying on its locks first, if both clocks run at the same rate.
+//! - `clean_up_abandoned` settles a request whose outcome is unknown, by sending its *cleanup command*:
+//!   a `Cancel` for an acquire, and the same `Release` again for a release. Otherwise the session could
+//!   hold a lock without knowing it, and its renewals would keep that lock held forever.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -43,7 +52,7 @@ struct Status {
     valid_until: Instant,
     is_expired: bool,
     held: BTreeMap<Name, Token>,
-    /// The tokens up to this one are no longer valid.
+    /// The service has revoked the session's locks whose tokens are at most this token.
     revoked_up_to: Token,
 }
 

@@ -1,4 +1,11 @@
 //! The lock table as a replicated state machine.
+//!
+//! The replicas apply the clients' commands to the table, and read no clock. Only the leader runs
+//! timers (`leader.rs`), and logs the resulting commands as `Timeouts`, together with its *epoch*. Each
+//! new leader starts a new epoch, and the replicas ignore the timeouts of earlier epochs.
+//!
+//! Suppose that n1 proposes the expiry of a session in epoch 4, and crashes. n2 starts epoch 5, and
+//! renews the session's lease. If n1's proposal is chosen after that, it must not end the lease.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -77,7 +84,8 @@ impl LockStateMachine {
     /// Prepares a state that lacks the end of its log for new use: ends all sessions, and skips
     /// `count` tokens.
     ///
-    /// A session that went on could renew its lease for a lock whose grant the state lacks.
+    /// The missing entries may have granted a lock to a session. If that session survived, its client
+    /// would go on renewing and relying on a lock that this state can grant to others.
     pub fn revoke_all(&mut self, count: u64) {
         self.state.revoke_all(count);
     }

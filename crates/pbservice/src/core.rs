@@ -2,6 +2,14 @@
 //!
 //! The module `primary` orders requests and queues them in a `stream`, `backup` applies that
 //! stream, and `persistence` logs it on both sides. `timing` affects only liveness.
+//!
+//! A server learns of views from the replies to its pings, and takes its role in each newer view:
+//!
+//! - A primary serves only if it has a complete state. Otherwise it stays idle, because it would answer
+//!   clients without the acknowledged writes.
+//! - A backup gives up its state, which may differ from the primary's, and receives the whole state
+//!   anew.
+//! - A server that loses its role gives up its state too, because that state misses all further writes.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -49,9 +57,11 @@ pub struct Replica {
     role: RoleState,
     state: State,
     persister: Persister,
-    /// Set when the view service answers `NeverIssued` or sends a different view with the same
-    /// number. A primary then rejects client requests until the view service confirms `view` or
-    /// sends a newer one.
+    /// Whether the view service seems to have lost records, so that it might appoint a second primary.
+    ///
+    /// Set when the view service answers `NeverIssued` or sends a different view with the same number.
+    /// A primary then rejects client requests until the view service confirms `view` or sends a newer
+    /// view.
     is_view_in_doubt: bool,
     /// While set, client requests are rejected as busy.
     is_disk_stalled: bool,
@@ -331,8 +341,8 @@ impl Core for Replica {
                 self.on_reply(now, peer_reply.call(), reply, fx);
             }
             Input::CallFailed { to, call } => self.on_call_failed(now, to, call),
-            // A ping is sent only after earlier records are durable, so a long stall leads to a
-            // view change. Until then, reject requests whose replies would only pile up.
+            // Reject client requests while the disk is stalled, because their replies would only pile
+            // up. Pings wait for the disk too, so a long stall leads to a view change.
             Input::DiskHealthy(is_healthy) => self.is_disk_stalled = !is_healthy,
             Input::Wake => self.on_timer(now, fx),
         }

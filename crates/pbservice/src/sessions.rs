@@ -1,4 +1,10 @@
 //! The session table, which makes commands take effect at most once.
+//!
+//! A client that gets no reply sends its command again, and an append would then be applied twice. So a
+//! client opens a session and numbers its commands, and the table keeps each session's latest number
+//! and response. If that number is 7, then command 8 is new, a retry of 7 gets the stored response, and
+//! a delayed copy of 6 is stale. The table is part of the replicated state, so a promoted backup
+//! recognizes retries too.
 
 use std::collections::BTreeMap;
 
@@ -102,8 +108,9 @@ impl SessionTable {
 
     /// Removes the session `evict`, if any, and opens the next one.
     ///
-    /// `is_covered` tells whether the chunks received so far cover a session id. If not, the new
-    /// session is not stored, because a later chunk will contain it.
+    /// `is_covered` tells whether a state transfer has already passed a session id, which is always so
+    /// for a complete state. If not, the new session is not stored, because a later chunk will contain
+    /// it.
     pub(crate) fn open(
         &mut self,
         nonce: u64,

@@ -1,4 +1,13 @@
 //! The replicated state (keys and sessions) and its transfer in chunks.
+//!
+//! The primary keeps applying operations during a transfer, so its chunks show the state at different
+//! times. Chunks and operations travel in one ordered stream, and the backup applies an operation only
+//! to the part of the state that it has received. Suppose that the backup has the keys below `m`. It
+//! applies an append to `c`, because no later chunk contains `c`. It skips an append to `x`, because
+//! the chunk with `x` is read later and includes that append. After the last chunk, the states are
+//! equal.
+//!
+//! A checkpoint in the log consists of the same chunks, and is replayed by the same rule.
 
 use std::{
     collections::BTreeMap,

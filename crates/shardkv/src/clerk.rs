@@ -1,10 +1,13 @@
 //! The client's retry logic, without I/O.
 //!
-//! The [`Clerk`] gives a write one id, and sends it under that id until it has a response, whatever
-//! replica or group it must turn to. It takes another id only if no attempt can have been applied.
-//! `routing.rs` chooses where each attempt goes. Safety does not depend on that choice.
-//! `request.rs` says what the clerk needs to know of a request, and `open_requests.rs` tracks the
-//! ids of the unfinished requests.
+//! The [`Clerk`] gives a write one id, and sends the write under that id until it has a response,
+//! whatever replica or group it must turn to. The clerk takes another id only if no attempt can have
+//! been applied. Suppose that an append times out, and its retry gets `ClientExpired`. Under a new id
+//! the append could be applied twice, so the clerk reports that the outcome is unknown.
+//!
+//! `routing.rs` chooses where each attempt goes. Safety does not depend on that choice. `request.rs`
+//! says what the clerk needs to know of a request, and `open_requests.rs` tracks the ids of the
+//! unfinished requests.
 
 pub(crate) mod open_requests;
 pub(crate) mod request;
@@ -91,7 +94,8 @@ pub struct PendingRequest<R> {
     /// The request's id, if the clerk has assigned it.
     open: Option<OpenRequest>,
     may_have_applied: bool,
-    /// The request's id while its session is full. Each attempt is then a [`Command::Close`].
+    /// The request's id while the client's session in the shard is full. The next attempt is then a
+    /// [`Command::Close`], which lets the shard discard the responses to finished requests.
     needs_room: Option<RequestId>,
     search: Search,
 }
@@ -167,7 +171,8 @@ impl Clerk {
             }
             NoReply | Unreachable => router.on_unreachable(search),
             Members(members) => router.on_members(search, &members),
-            // This replica has usually seen the leader change. The next may be the one that has failed.
+            // After a command's first unknown outcome, stay with this replica. It has usually seen the
+            // leader change, and the next replica may be the old leader that has failed.
             Error(RequestError::OutcomeUnknown) if is_unapplied_command => router.retry(search),
             Error(RequestError::OutcomeUnknown) => router.try_other_replica(search, None),
             Error(RequestError::NotLeader(leader)) => router.try_other_replica(search, leader),
@@ -220,7 +225,8 @@ impl Clerk {
             }
             (ReplyKind::Closed, Some(_)) => return self.finish(pending, Step::OutcomeUnknown),
             (ReplyKind::Refused, _) => return self.refuse(pending, RefusalReason::Malformed),
-            // A caller that has chosen the id also handles its refusal.
+            // Besides `Done`, these are refusals of an id that the clerk has not assigned. The caller
+            // that chose the id gets the reply, and handles the refusal.
             (
                 ReplyKind::Done
                 | ReplyKind::ClientExpired

@@ -104,9 +104,8 @@ pub struct Group<A = ()> {
     /// Also keyed by configuration, because a shard can return and leave again before its old copy
     /// is freed.
     former: BTreeMap<(ShardId, ConfigNum), FormerShard<A>>,
-    /// For each shard, the last configuration that reassigned it while this group had its current
-    /// copy. It proves to a group that waits under an earlier configuration that the shard will not
-    /// come.
+    /// For each shard, the last configuration that reassigned it while this group had its current copy. If
+    /// that configuration is 3, a group that waits for the shard under configuration 2 will never get it.
     last_current: Map<ShardId, ConfigNum>,
     history_growth: usize,
     /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.

@@ -1,5 +1,5 @@
-//! Drives a group through configurations: pulls incoming shards and drops outgoing ones. Does no
-//! I/O.
+//! Drives a group through configurations: *pulls* (fetches and installs) incoming shards, and drops
+//! frozen copies. Does no I/O.
 //!
 //! Every replica has a [`Migrator`], but only the leader's is active. Progress is stored in the
 //! group's log, so a new leader resumes where the old one stopped. All requests are idempotent, so
@@ -14,9 +14,10 @@
 //!
 //! `Chunk` and `Freeze` go to the old owner. The other commands go to the migrator's own group.
 //!
-//! A shard that was reassigned before it had arrived is pulled from all its recent owners at once.
-//! At most one of them offers it. If the shard is reassigned again before this group has frozen it,
-//! it *skips* this group, and the pull ends in `Abandon`.
+//! A shard that was reassigned before it had arrived may be at any of its recent owners, its *sources*.
+//! The migrator pulls from all sources at once, and at most one source offers the shard. If the shard
+//! is reassigned again before this group has frozen it, the shard *skips* this group, and the pull ends
+//! in `Abandon`.
 
 mod lost;
 mod old_copies;
@@ -385,7 +386,8 @@ impl Migrator {
             let reconfigure = MigratorCommand::Reconfigure(Box::new(map));
             self.commit(Purpose::Reconfigure, reconfigure, requests);
         } else if !self.is_in_flight(&Purpose::LatestConfig) {
-            // The group waits for a shard, and a later configuration may tell where its old owner is.
+            // The group cannot advance, because it waits for a shard. Fetch the latest configuration,
+            // which may have new addresses of the old owner, or declare that owner lost.
             self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, requests);
         }
     }
@@ -572,7 +574,8 @@ impl Migrator {
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Skipped)) => {
                 let abandon =
                     MigratorCommand::Abandon { shard: source.shard, config: source.config };
-                // Handle the reply like that to the last `Install`, which also ends the pull.
+                // The shard has skipped this group. `Abandon` is sent as if it were the last `Install`,
+                // so that its reply ends the pull.
                 let last_step =
                     PullStep::Install { next: TransferCursor::End, should_freeze: false };
                 self.commit(Purpose::Pull(pull_id, last_step), abandon, requests);

@@ -9,9 +9,9 @@
 //! changes, in version order. The sessions and the [`Attachment`] are copied after the freeze, when
 //! they can no longer change.
 //!
-//! A higher layer may make the table keep a history of its changes. What that held when the migration
-//! began is copied first, and the rest along with the changes. The copy of the keys does not rely on
-//! it, because it is bounded.
+//! A higher layer may make the table keep a *history*, a list of its latest changes. The entries from
+//! before the migration are copied first, and later entries along with the changed keys. The history
+//! drops old entries, so the changed keys are found by a separate *change tracker*.
 
 use bytes::Bytes;
 use paxosrsm::state_machine::{decode, encode};
@@ -120,7 +120,8 @@ impl<A: Attachment> Shard<A> {
             _ => false,
         };
         if is_outdated {
-            // The tracker overflowed and was reset, so the copy must restart.
+            // The tracker was reset, usually after an overflow. It has forgotten changes that the copy
+            // may lack.
             return TransferChunk { next: TransferCursor::Start, ..TransferChunk::default() };
         }
 
@@ -286,7 +287,7 @@ impl<A: Attachment> Shard<A> {
         map: &ShardMap,
     ) -> bool {
         if chunk.next == TransferCursor::Start {
-            // The old owner's change tracking overflowed, so the copy restarts from scratch.
+            // The old owner has reset its change tracker, so the copy restarts from scratch.
             if !chunk.items.is_empty() {
                 return false;
             }

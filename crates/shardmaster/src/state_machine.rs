@@ -6,6 +6,10 @@
 //!
 //! A group has *installed* a configuration once it has received all shards assigned to it. A group
 //! that has left is *draining* while other groups may still need its data.
+//!
+//! This state is an *old copy* if it was restored from an earlier time, and lacks configurations that the
+//! groups have adopted. Suppose that it ends at configuration 7, and a group reports 9. The shardmaster then
+//! refuses all changes, because a change would create a second, different configuration 8.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -27,7 +31,7 @@ use crate::{
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only
-/// [`Change::Leave`] and new members are accepted.
+/// [`Change::Leave`], `Change::DeclareLost` and reports of new members are accepted.
 pub const MAX_CONFIGS: usize = 4096;
 /// The number of recent configurations that are retained even if no group needs them.
 pub const MIN_RETAINED_CONFIGS: usize = 100;
@@ -246,7 +250,7 @@ impl ShardMaster {
     /// Takes back a configuration that a group has adopted and that this old copy lacks. Call it
     /// before any replica runs the state, with the configurations in ascending order.
     ///
-    /// If configurations in between are missing, the earlier ones are discarded.
+    /// The history has no gaps. If it ends at 7 and `map` is 9, all configurations up to 7 are discarded.
     pub fn restore_config(&mut self, map: ShardMap) {
         if map.num <= self.latest().num {
             return;
@@ -384,7 +388,8 @@ impl ShardMaster {
 
         let latest = self.latest();
         let draining = latest.draining_groups(&self.installed);
-        // The old addresses of the joining groups must not conflict with their new ones.
+        // Take the joining groups out first, so that the check below does not compare their new
+        // addresses with their own old addresses.
         groups.retain(|gid, _| !joining.contains_key(gid));
         let still_draining: Vec<&GroupInfo> = draining
             .iter()
@@ -458,8 +463,10 @@ impl ShardMaster {
         self.latest().group_info(gid).is_some_and(|group| group.identity == identity)
     }
 
-    /// Returns whether `gid` has reported a newer membership. Replicas with an older one must not get
-    /// ahead of it: they may be the old majority of a group that one survivor has continued.
+    /// Returns whether group `gid` has reported a newer membership (list of replicas) than `membership`.
+    ///
+    /// Replicas with an older membership get no further configuration, and their progress is not recorded.
+    /// They may be the old majority of a group that an operator has recovered from one surviving replica.
     fn has_newer_membership(&self, gid: Gid, membership: u64) -> bool {
         self.latest().group_info(gid).is_some_and(|group| group.membership > membership)
     }
@@ -519,7 +526,8 @@ impl ShardMaster {
         let GroupReport { gid, members, adopted, installed, expired, load } = report;
         self.clients.skip(*expired);
 
-        // An old copy may not list the group either, so this check comes first.
+        // A report of an unknown configuration shows that this state is an old copy. This check comes
+        // first, because an old copy may not list the reporting group at all.
         let highest = *adopted.max(installed);
         if highest > self.latest().num {
             self.lost_config = Some(LostConfig { gid: *gid, num: highest });
@@ -593,9 +601,11 @@ impl ShardMaster {
     /// Returns whether a group has installed configuration `num`, or no longer needs to.
     fn has_installed(&self, gid: Gid, num: ConfigNum) -> bool {
         let is_installed = self.installed.get(&gid).is_some_and(|installed| *installed >= num);
-        // A group is forgotten, or its id reused, only after it has finished draining.
+        // A group that is no longer listed, or whose id a later group has taken, has finished draining.
+        // It needs no further shard.
         let has_drained = gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num);
-        // An old copy of this state lacks the groups that joined later. They have not drained.
+        // An old copy of this state must answer no. It does not list the groups that joined later, and
+        // would mistake them for drained groups.
         let is_known = num <= self.latest().num && self.lost_config.is_none();
         is_known && (is_installed || has_drained || self.latest().is_lost(gid))
     }

@@ -159,7 +159,8 @@ impl TxnScheduler {
     /// result. Nor does a write while no key at all is locked, because it would give its locks up
     /// at once.
     fn on_command(&mut self, cx: &mut Context<'_>, mut request: Pending, mut command: Command) {
-        // Only a transaction that lets a key expire asks for the time.
+        // Write the leader's time into a transaction that lets a key expire, so that all replicas compute the
+        // same deadline. If the group has no time yet but expects one soon, the client must retry.
         if let Command::Exec { leader_time: Some(time), .. }
         | Command::Prepare { leader_time: Some(time), .. } = &mut command
         {
@@ -196,8 +197,8 @@ impl TxnScheduler {
                 self.decisions.propose_soon(cx.now, request);
                 self.on_decisions_arrived(cx, &decisions, can_wait);
             }
-            // No prepare is proposed yet, so the command makes the shard vote no. A queued prepare
-            // is rejected.
+            // This leader has proposed no prepare of the transaction, so the `ForceVote` makes the shard vote
+            // no. Release the transaction's locks, which also rejects its prepare if that is in the queue.
             Command::ForceVote { id, .. } if !self.stuck.is_tracked(id) => {
                 self.release(cx, id);
                 cx.out.push(Action::Propose(request));
@@ -244,7 +245,7 @@ impl TxnScheduler {
         }
     }
 
-    /// Sends a request on its way, because it has its locks or goes without them.
+    /// Proposes a command, or runs a locking read, once it has its locks or goes without them.
     ///
     /// A plain write or an `Exec` has no locks any more when it is proposed. So its keys are noted in
     /// `proposed`, and a locking read that gets those keys next waits until the write is applied.
@@ -337,8 +338,8 @@ impl TxnScheduler {
     fn on_decision_applied(&mut self, cx: &mut Context<'_>, id: TxnId) {
         self.decisions.forget(id);
 
-        // Usually the locks were released when the decision arrived. They are still held if the
-        // transaction had another prepared shard here at that time, or was taken on again since.
+        // Usually the locks were released when the decision arrived. They are still held if the transaction
+        // had another prepared shard here at that time, or if `production/sweep.rs` has entered them again.
         if self.stuck.is_tracked(id) && cx.participant.intents(id).next().is_none() {
             self.release(cx, id);
         }
@@ -381,7 +382,8 @@ impl TxnScheduler {
 
     /// Fires the timers of all parts.
     fn on_wake(&mut self, cx: &mut Context<'_>) {
-        // If the group loses its time, the wait for a new time counts from this moment.
+        // Note that the group still has a time, on which its replicas' clocks agree. If the group loses
+        // that time, the wait for a new time counts from this moment.
         if cx.now.group.is_some() {
             self.timestamps.expect_time(cx.now);
         }

@@ -1,4 +1,5 @@
-//! The leader's in-memory state: timers, and long polls that wait for a lock.
+//! The leader's in-memory state: timers, and *long polls*, which are queries whose replies are held
+//! back while a request waits for a lock.
 //!
 //! Leases work as in etcd: their deadlines are in the leader's memory, and only an expiry is
 //! logged. Three rules ensure that an acknowledged renewal lasts for a whole lease.
@@ -89,7 +90,8 @@ impl Scheduler<LockStateMachine> for LockScheduler {
                 return;
             }
             Event::Applied(_, ref response) => self.on_applied(machine, response, out),
-            // Also renew on arrival, so that a slow disk or peer does not cause the lease to expire.
+            // Restart the lease as soon as the renewal arrives, and again in `on_evaluated`. Otherwise
+            // the lease could expire while a slow disk or peer delays the read.
             Event::Query(_, Query::Renew(locker)) => {
                 self.renew(machine, locker);
             }

@@ -34,7 +34,8 @@ impl TableState {
         let locker = acquire.request_id.locker;
         let claims = self.admit(locker, &acquire.specs, events)?;
 
-        // An older locker or an upgrade enters a queue ahead of others, which must then wait for it.
+        // An upgrade, or an older locker's request, enters a queue ahead of other requests. Find the
+        // overtaken requests that the policy forbids to wait for `locker`: they count as conflicts too.
         let overtaken = self.forbidden_waiters(locker, &claims);
         let conflict = match self.blockers(&claims).next() {
             Some((name, rival)) => Some(Conflict { name: name.clone(), rival }),
@@ -100,7 +101,7 @@ impl TableState {
         claims
     }
 
-    /// Returns the claims that other lockers may conflict with, each with its lock.
+    /// Returns each uncovered claim whose lock has a holder or a waiter, together with that lock.
     pub(super) fn contended<'a>(
         &'a self,
         claims: &'a [Claim],
@@ -232,7 +233,8 @@ impl TableState {
         claims: &'a [Claim],
     ) -> impl Iterator<Item = Conflict> {
         self.contended(claims).flat_map(move |(claim, lock)| {
-            // Rank 0 skips the older requests, and leaves the holders and upgrades to check.
+            // Wound-wait allows waiting for older requests, so they need no check. A position of rank 0
+            // is ahead of them all, and has only holders and upgrades as blockers.
             let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.position.rank };
             lock.blockers(QueuePosition { rank, ..claim.position }, claim.mode)
                 .filter(move |blocker| !self.allows_wait(locker, blocker.locker))

@@ -74,7 +74,7 @@ pub(super) struct LockIndex {
     pub(super) by_name: BTreeMap<Name, Lock>,
     /// The number of holders and waiters, summed over all locks.
     pub(super) entries: usize,
-    /// The length of the name of each of these, summed up.
+    /// The length of the lock's name for each of these holders and waiters, summed up.
     pub(super) name_bytes: usize,
 }
 

@@ -1,5 +1,12 @@
 //! The replicated part of a lock table: each locker (session or transaction) with its locks and its
 //! latest request.
+//!
+//! A locker has one numbered request at a time, and the table stores the reply to the latest request.
+//! If that is request 6, a duplicate of 6 gets the stored reply, and request 5 is refused. So a
+//! repeated release never frees a later grant. Request 7 cancels request 6, if 6 is still waiting.
+//!
+//! A client's cancellation also undoes a grant, because the table may have granted the request while
+//! the cancellation was on its way. The client would otherwise hold a lock without knowing it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -104,7 +111,8 @@ pub struct TableState {
     /// Derived from `lockers`.
     #[serde(skip)]
     pub(super) locks: LockIndex,
-    /// The names whose queues the current command may have unblocked.
+    /// The locks that have lost a holder or a waiter during the current command. Requests in their
+    /// queues may no longer be blocked.
     #[serde(skip)]
     pub(super) freed: BTreeSet<Name>,
 }
@@ -381,7 +389,8 @@ impl TableState {
                 self.refuse(locker, &Refusal::TimedOut, events);
             }
             CancelReason::TimedOut => {}
-            // The cancellation overtook its request, which must not be granted when it arrives.
+            // The cancellation overtook its request. Record the request as cancelled, so that it counts
+            // as a duplicate when it arrives, and is not granted.
             CancelReason::Requested if !has_arrived => self.start_request(request_id, events),
             CancelReason::Requested if is_granted => self.undo_grant(locker),
             CancelReason::Requested => self.refuse(locker, &Refusal::Cancelled, events),

@@ -1,4 +1,11 @@
 //! The deadlines of leases, lock delays, waits and deadlock searches. They are never stored.
+//!
+//! The replicated table reads no clock, or its replicas would disagree on whether a lease has expired.
+//! So a timer never changes the table itself. `Timers::fire` returns a command, such as `Expire`, and
+//! the timer takes effect when the table applies that command.
+//!
+//! A lease whose timer has fired can no longer be renewed. Otherwise the client would count on a whole
+//! new lease, while the `Expire` could be applied at any moment.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -80,8 +87,8 @@ impl Deadlines {
         self.seq = Some(locker.seq);
         self.timeout = Some(now.plus(locker.timeout));
 
-        // No request waits for a locker that holds no locks and is last in each queue, so that
-        // locker cannot close a cycle.
+        // Search for a cycle only if the locker holds a lock. Otherwise its new request is last in each
+        // queue, so no request waits for this locker, and the locker cannot close a cycle.
         let can_deadlock = policy == Policy::Detect && !locker.held.is_empty();
         self.search = if can_deadlock { Some(now.plus(DEADLOCK_SEARCH_DELAY)) } else { None };
     }

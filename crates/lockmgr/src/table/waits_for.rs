@@ -31,8 +31,9 @@ impl TableState {
 
     /// Returns the outgoing edges of `locker` that `scanned` does not cover, and updates `scanned`.
     ///
-    /// The start of a search needs a `scanned` of its own. If it is upgrading a lock, it is also a
-    /// holder: its scan skips that holder, and later scans must still find it.
+    /// The locker at which a search starts needs a `scanned` of its own. If that locker is upgrading a
+    /// lock, it also holds the lock. Its own scan skips that hold, but the scans of other waiters must
+    /// still find the edge to it.
     fn unscanned_edges<'a>(&'a self, locker: Locker, scanned: &mut Scanned<'a>) -> Vec<WaitEdge> {
         let Some(state) = self.lockers.get(&locker).filter(|waiter| waiter.is_waiting()) else {
             return Vec::new();

@@ -1,8 +1,12 @@
 //! Which address of a member counts: that of the membership, or that of [`Config::addresses`].
 //!
-//! The newer one does. A node notes each configured address when it first sees it, and uses it until
-//! a later `Move` of that member. So a whole group can restart at new addresses, where it could not
-//! choose a `Move`, and a configuration that stays as it was does not undo one.
+//! The newer address counts. A node notes each configured address when it first sees that address, and
+//! uses it until a later `Move`, the change of the membership that gives a member a new address.
+//!
+//! - A changed configuration wins over the membership. So a whole group can restart at new addresses,
+//!   although its nodes could not reach each other to choose a `Move`.
+//! - An unchanged configuration does not undo a `Move`. If n2 is configured at A and then moved to B, a
+//!   node that restarts with A still in its configuration calls B.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +29,8 @@ impl Addresses {
         membership: &Membership,
         fx: &mut Fx,
     ) -> BTreeMap<NodeId, String> {
-        // A new node's configuration may be older than any `Move`.
+        // A new node's configuration may be older than any `Move`, so its first addresses count as
+        // noted in membership 0.
         let noted_in = if self.noted.is_empty() { 0 } else { membership.number };
         let mut has_changed = false;
         for (node, address) in &config.addresses {

@@ -15,7 +15,7 @@ const VOTE_OVERHEAD: usize = 128;
 /// The votes that a node has cast since it last delivered a slot.
 #[derive(Debug)]
 pub(super) struct Backlog {
-    /// The slot that the node waits for.
+    /// The first slot that the node has not delivered, as of its latest vote.
     awaited: Slot,
     bytes: usize,
 }
@@ -61,8 +61,9 @@ impl Paxos {
             && self.config.mode == Mode::Append
     }
 
-    /// Returns whether the node must catch up before it votes again. The node refuses only if
-    /// the awaited slot is committed: otherwise the leader may need this vote to commit it.
+    /// Returns whether the node must catch up before it votes again. The node refuses only if the
+    /// leader's `watermark` shows that the awaited slot is committed. Otherwise the leader may need
+    /// this vote to commit that slot.
     pub(super) fn must_catch_up_first(&self, watermark: &Watermark) -> bool {
         self.is_backlog_full() && self.delivery.next < watermark.end && !self.is_leader()
     }

@@ -1,8 +1,12 @@
 //! A leader's change of the membership.
 //!
-//! The leader stops proposing commands until all its slots are committed, proposes the membership
-//! in the next slot, and goes on once it is chosen. [`agreement`](crate::agreement) says why. Most
-//! refusals at the end of this file only keep the group available.
+//! The leader stops proposing commands until all its slots are committed, and proposes the membership
+//! in the next slot. Once the membership is chosen, the leader proposes commands again.
+//! [`agreement`](crate::agreement) says why safety needs this order. The request is answered when the
+//! change is *complete*: a majority of the new voters has the membership on disk.
+//!
+//! Most refusals at the end of this file only keep the group available. If n3 of three voters is down,
+//! the leader refuses to remove n2, because n1 alone is no majority of n1 and n3.
 
 use std::sync::Arc;
 
@@ -42,7 +46,9 @@ impl Paxos {
         match self.check_change(now, expected, change) {
             Err(error) => refuse(responder, RequestError::Refused(error), fx),
             Ok(membership) if !membership.is_voter(self.config.me) => {
-                // The next leader removes this one, which spares the group an election timeout.
+                // The change removes this leader. Hand the leadership over, so that the client can
+                // repeat its request at the successor, and the group need not wait for an election
+                // timeout.
                 self.start_transfer(now, None);
                 refuse(responder, RequestError::NotLeader(None), fx);
             }
@@ -83,7 +89,8 @@ impl Paxos {
     pub(super) fn tick_change(&mut self, fx: &mut Fx) {
         let Some(Change { membership, is_proposed: true, .. }) = &self.change else { return };
         if membership.number > self.membership.number {
-            // The membership is not chosen. If it is no longer open either, it has lost its slot.
+            // The membership is not chosen. If the leader no longer waits for votes on it either,
+            // another value has taken its slot.
             if matches!(&self.role, Role::Leader(leader) if !leader.is_changing()) {
                 self.fail_change(None, fx);
             }
@@ -135,7 +142,8 @@ impl Paxos {
             self.check_caught_up(now, *learner)?;
         }
 
-        // If a new address is wrong, the other voters must be able to correct it.
+        // A `Move` to a wrong address cuts the moved node off. The other voters must then be a quorum
+        // without that node, or they could not correct the address.
         let moved = match change {
             MembershipChange::Move { node, addr: address } if !self.is_only_voter() => {
                 let is_new = address != self.addresses.get(*node, &self.membership);
@@ -144,13 +152,14 @@ impl Paxos {
             _ => None,
         };
 
-        // The present voters choose the change, and commands wait meanwhile. The new ones go on.
+        // Both memberships need a healthy majority: the present voters must choose the change, and the
+        // new voters must choose the commands that follow.
         self.check_majority(now, &self.membership, None)?;
         self.check_majority(now, &next, moved)?;
         Ok(next)
     }
 
-    /// Checks that the healthy voters of `membership` are a quorum, even `without` this one.
+    /// Checks that the healthy voters of `membership` are a quorum, not counting the voter `without`.
     fn check_majority(
         &self,
         now: Time,
@@ -162,7 +171,8 @@ impl Paxos {
             return Ok(());
         }
 
-        // A new leader has not heard from its peers yet.
+        // A new leader has not heard from its peers yet. If their first replies could still complete
+        // the quorum, the refusal is only temporary.
         let may_yet_reply = |node| {
             self.replication.peers.get(&node).is_some_and(|peer| {
                 peer.lag.is_none()
@@ -181,12 +191,14 @@ impl Paxos {
         }
     }
 
-    /// Returns whether this leader has all that earlier leaders may have chosen.
+    /// Returns whether this leader has delivered all slots in which earlier leaders may have chosen a
+    /// value.
     fn has_recovered(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if self.next_needed() >= leader.reproposal_end())
     }
 
-    /// A voter that lags would stall the group if a majority needed it.
+    /// Checks that `learner` has caught up and may become a voter. A voter that lags would stall the
+    /// group if a majority needed its vote.
     fn check_caught_up(&self, now: Time, learner: NodeId) -> Result<(), ChangeError> {
         let progress = &self.replication.peers[&learner];
         let has_caught_up = progress.close_replies >= CAUGHT_UP_REPLIES

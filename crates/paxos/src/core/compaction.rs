@@ -1,4 +1,12 @@
 //! Compaction: truncates the log once the application has a snapshot.
+//!
+//! The node discards the values that the snapshot covers, except for some *trailing* slots, which spare
+//! a slightly lagging peer a snapshot. With a snapshot of the slots below 5,000, and 1,024 trailing
+//! slots of small values, the floor (the first slot kept) becomes 3,976.
+//!
+//! On disk, only the start of the log can be deleted, and that start may hold the node's promise or its
+//! membership. So the node first saves those again, and keeps all records from the first one that a
+//! retained slot or the latest checkpoint needs.
 
 use std::collections::BTreeMap;
 
@@ -107,8 +115,8 @@ impl Paxos {
     /// Commits the slots below `end` that the application's state covers but the log lacks. Returns
     /// whether there were any.
     ///
-    /// A state holds no memberships, so the caller must know that the node has those of these slots.
-    /// A snapshot alone therefore commits nothing.
+    /// The application's state holds no memberships. The caller must therefore know that this node has
+    /// every membership that was chosen in these slots; a snapshot alone commits nothing.
     pub(super) fn skip_applied(&mut self, end: Slot, fx: &mut Fx) -> bool {
         let end = end.min(self.delivery.next);
         if end <= self.chosen_log.committed() {

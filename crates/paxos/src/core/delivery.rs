@@ -1,4 +1,10 @@
 //! Delivery: passes what the node hears to its chosen log, and chosen values on to the application.
+//!
+//! A node learns a chosen value in two ways. A peer may send the value itself. Or a leader's
+//! *watermark* names slots that were chosen at the leader's ballot, and the node takes the values from
+//! its own votes at that ballot. The application gets the values in slot order: if the node knows slots
+//! 0, 1 and 3, then slot 3 waits until slot 2 is known. Only `Explicit` mode delivers each slot at
+//! once.
 
 use super::{Fx, Output, Paxos, Watermark};
 use crate::{
@@ -72,7 +78,8 @@ impl Paxos {
 
         if slot < self.chosen_log.floor() && slot == self.next_needed() && !self.delivery.is_paused
         {
-            // The application restarted from a snapshot that is older than the log.
+            // The application restarted from a snapshot that is older than the log. The chosen log
+            // takes no slots below its floor, so pass the value straight to the application.
             self.delivery.next = slot.next();
             fx.output_immediately(Output::Decided { slot, value, responders: Vec::new() });
             self.deliver(fx);

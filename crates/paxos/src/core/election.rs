@@ -49,14 +49,15 @@ pub(super) struct Election {
     rng: Rng,
     /// The highest round seen in any message.
     pub(super) highest_round: u64,
-    /// The ballot of the last known leader, which may be this node.
+    /// The ballot of the last known leader, which may be this node, or of a candidate that it follows.
     pub(super) following: Option<Ballot>,
-    /// The ballot of the last leader that transferred its leadership to this node.
+    /// The ballot of the last leader that transferred its leadership to this node. This node's
+    /// `Prepare` names that ballot, so that the acceptors need not wait for the end of its lease.
     pub(super) released: Option<Ballot>,
     /// The last time the leader answered a probe and reported itself healthy.
     last_leader_contact: Option<Time>,
-    /// Whether the election timeout has expired without such an answer. A new ballot clears the
-    /// suspicion.
+    /// Whether the election timeout has expired without a healthy answer from the leader. A new ballot
+    /// clears the suspicion.
     is_leader_suspected: bool,
     /// The arrival of the leader's latest heartbeat. Cleared if the leader answers a probe although
     /// no heartbeat has arrived for an election timeout.
@@ -176,7 +177,8 @@ impl Election {
         self.campaigns += 1;
         self.following = None;
         self.pre_vote = None;
-        // If the probe of the old leader failed later, it would give a new leader an election timeout.
+        // Forget the probe of the old leader. If that probe failed later, it would shorten
+        // `timeout_at`, even if this node leads by then.
         self.pending_probe = None;
         self.on_new_ballot();
         self.restart_campaign_timer(now, config);
@@ -191,7 +193,8 @@ impl Election {
         self.on_leader_established();
     }
 
-    /// Ends a pre-vote, which asked other voters, and gives up a leader that is no longer one of them.
+    /// Handles a new membership: ends a pre-vote, which has asked the earlier voters, and stops
+    /// following a leader that is no longer a voter.
     pub(super) fn on_membership(&mut self, now: Time, membership: &Membership) {
         self.pre_vote = None;
         if self.following.is_some_and(|ballot| !membership.is_voter(ballot.node)) {
@@ -201,7 +204,8 @@ impl Election {
         }
     }
 
-    /// Probes the leader again at once, if `call` was the probe and had an outdated stamp.
+    /// Probes the leader again at once if `call` was the probe. The leader has not served that call,
+    /// because it named an outdated membership.
     pub(super) fn repeat_probe(&mut self, now: Time, call: CallId) {
         if self.pending_probe.is_some_and(|probe| probe.call == call) {
             self.pending_probe = None;
@@ -294,8 +298,9 @@ impl Paxos {
         if self.is_leader() || has_contact { self.leader() } else { None }
     }
 
-    /// Notes whether the application needs long to apply what was delivered. As the leader it could answer
-    /// no request until then, so the node accepts no transfer, and lets the others campaign first.
+    /// Notes whether the application needs long to apply what was delivered. As the leader, the node
+    /// could answer no request in that time. So it accepts no leadership transfer, and lets the others
+    /// campaign first.
     pub fn set_behind(&mut self, is_behind: bool) {
         self.election.is_application_behind = is_behind;
     }
@@ -411,9 +416,13 @@ impl Paxos {
         }
     }
 
-    /// Steps down if this leader cannot serve. Either it cannot fetch the slots below `start`,
-    /// its application has no state, or it is cut off from the majority. The checks need no deadline
-    /// of their own, because heartbeats wake the leader.
+    /// Steps down if this leader cannot serve, which has three causes:
+    ///
+    /// - it cannot fetch the slots below `start`, which were committed before it could propose there;
+    /// - its application has no state, because a snapshot is being loaded;
+    /// - it is cut off from the majority.
+    ///
+    /// The checks need no deadline of their own, because heartbeats wake the leader.
     fn tick_leader(&mut self, now: Time, start: Slot, fx: &mut Fx) {
         let needed = self.next_needed();
         let progress = self.election.last_catch_up_progress;
@@ -520,7 +529,8 @@ impl Paxos {
             // This node has granted a lease, which forbids even a promise of its own ballot.
             self.election.timeout_at = grants_end.plus(self.election.jitter_millis(5, 100));
         } else if self.delivery.is_paused {
-            // The application has no state. This wait does not count toward `MAX_POSTPONEMENTS`.
+            // The application is loading a snapshot, so this node could not serve as the leader. This
+            // wait does not count toward `MAX_POSTPONEMENTS`.
             self.election.postpone(now, 1, &self.config);
         } else if self.should_postpone_campaign(pre_vote.required) {
             self.election.postponements += 1;
@@ -549,7 +559,8 @@ impl Paxos {
         }
 
         let sender = responder.peer();
-        // The sender's own earlier leadership must not keep it from campaigning.
+        // Do not name the sender as the healthy leader. A leader that has stepped down or restarted
+        // would otherwise be kept from campaigning by its own earlier leadership.
         let healthy_leader = self.healthy_leader(now).filter(|ballot| Some(ballot.node) != sender);
         let reply = ProbeReply {
             ballot: self.acceptor.promised(),

@@ -1,6 +1,11 @@
 //! Heartbeats, with which a leader announces chosen slots and learns how its followers are doing.
 //!
-//! They also carry the confirmations of `read_index` and the grants of `lease`.
+//! Without the replies, a leader that is cut off from the majority would keep leading, and its clients
+//! would wait in vain. A reply also says how far the follower has committed, and whether its disk
+//! works.
+//!
+//! The same messages confirm the leadership for reads (`read_index`), and ask for and grant leases
+//! (`lease`).
 
 use protocol::{NodeId, Responder, Time};
 

@@ -288,7 +288,8 @@ impl Paxos {
         }
     }
 
-    /// Learns from the further ranges of a watermark, and notes one in which a value is missing.
+    /// Learns from a watermark's `ranges`, the chosen slots above a gap. Notes the first range in which
+    /// this node still lacks a value, so that the value is fetched.
     pub(super) fn learn_instances(&mut self, ballot: Ballot, ranges: &[Range<Slot>], fx: &mut Fx) {
         if self.config.mode != Mode::Explicit {
             return;

@@ -1,7 +1,11 @@
-//! A node before it is a member of its group, and afterwards.
+//! How a node becomes a member of its group, and what it does after its removal.
 //!
-//! A node takes part only while its newest membership lists it with its own disk. It gets its first
-//! membership by [founding](crate::founding), or from a leader that has added it as a learner.
+//! A node takes part only while its newest membership lists the node with its own disk id. A node whose
+//! disk was emptied has forgotten its votes. It draws a new disk id, and so cannot vote again
+//! (`Config::can_found_with_majority` gives this protection up).
+//!
+//! A node gets its first membership by [founding](crate::founding), or from a leader that has added it
+//! as a learner.
 
 use std::sync::Arc;
 
@@ -16,7 +20,8 @@ use crate::{
     founding::{Answer, Founding, Outcome, Refusal, Roster},
 };
 
-/// The end of the origin of a group in [`Mode::Explicit`], which keeps the two modes apart.
+/// The suffix of `Config::origin` in [`Mode::Explicit`]. Founders with different origins form no group,
+/// so the two modes never mix.
 const EXPLICIT_ORIGIN: &str = "(instances)";
 
 impl Paxos {
@@ -66,8 +71,8 @@ impl Paxos {
         }
     }
 
-    /// Takes a membership that has added this node. It must list the node as a learner: a voter
-    /// without a membership has lost records.
+    /// Adopts a membership that has added this node. The membership must list the node as a learner: a
+    /// node that is listed as a voter, but has no membership in its log, has lost records.
     fn try_to_join(&mut self, now: Time, membership: &Arc<Membership>, fx: &mut Fx) {
         let Roster { node, member, founders, .. } = self.founding.roster();
         let is_joining = founders.is_empty() && self.founding.is_durable();
@@ -123,8 +128,9 @@ impl Paxos {
         }
 
         self.step_down(RoleChangeReason::NewerMembership, None, fx);
-        // No peer is left to supply the slots that only the application's state covers. This comes
-        // first, so that not even a crash lets the node lead without them.
+        // Commit the slots that only the application's state covers, because no peer is left to supply
+        // them. Do so before saving the membership, so that not even a crash lets the node lead without
+        // these slots.
         self.skip_applied(self.delivery.next, fx);
         self.adopt(now, Arc::new(self.membership.forced(self.config.me)), fx);
         self.election.shorten_timeout(now);

@@ -9,8 +9,12 @@
 //! 4. Grants are not saved, so a restarted node promises nothing for one lease. It takes the length
 //!    from its log, because its configuration may have changed.
 //!
-//! A leader that steps down gives up its lease. It may tell a successor, whose `Prepare` then names
-//! that ballot as *released*.
+//! For example, a heartbeat leaves at 0 ms and arrives at 20 ms. With an election timeout of 500 ms,
+//! the follower is bound until 520 ms, but the leader relies on the grant only until 450 ms.
+//!
+//! A leader that steps down gives up its lease. It may tell a successor, whose `Prepare` then names the
+//! old leader's ballot as *released*. The followers need not wait for the end of their grants to that
+//! ballot.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,7 +29,8 @@ pub const MAX_CLOCK_DRIFT_PERCENT: u32 = 10;
 /// The leases that this node has granted, and those that it holds as the leader.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
-    /// The ballot of the latest grant. Its election shows that all earlier leases are over.
+    /// The highest ballot whose leader has got a grant from this node. The election of that leader
+    /// shows that all earlier leases are over.
     grantee: Ballot,
     /// The end of the latest grant.
     granted_until: Time,
@@ -33,8 +38,8 @@ pub(super) struct Leases {
     forgotten_until: Time,
     /// The length in the latest [`NodeRecord::Lease`].
     saved_length: Duration,
-    /// The call whose reply shows that a durable record covers the length of this node's grants.
-    /// `None` once one does.
+    /// The call whose reply shows that the length of this node's grants is durable. The node grants no
+    /// lease until that reply has set the field to `None`.
     durable_notice: Option<CallId>,
     /// The end of each peer's grant to this leader's ballot, by the leader's clock.
     held_until: BTreeMap<NodeId, Time>,
@@ -110,7 +115,8 @@ impl Leases {
         ballot: Ballot,
         released: Option<Ballot>,
     ) -> bool {
-        // A leader that campaigns has stepped down from its earlier ballots.
+        // A grant does not forbid a newer ballot of the node that holds the grant. That node campaigns
+        // only after it has stepped down, and so has given up its lease.
         let released = if ballot.node == self.grantee.node { Some(ballot) } else { released };
         now < self.grants_end(released)
     }

@@ -1,7 +1,9 @@
 //! Stops a node that has lost votes, because its storage was restored from an older copy.
 //!
-//! The leader notes the latest vote of each member, and probes spread these notes through the group.
-//! A vote is durable before it is sent, so a node that is told of a vote that it lacks has lost it.
+//! A node that has forgotten a vote could help to choose a second value in that slot. So the leader
+//! notes the latest vote of each member, and probes spread these notes through the group. Suppose that
+//! n2 hears that it has voted in slot 7, but n2 has no vote there and has not committed that slot. A
+//! vote is durable before it is sent, so n2 must have lost records.
 //!
 //! A node therefore asks before it votes. After its start it probes all voters. It neither votes nor
 //! campaigns until all have answered or [`ANSWER_TIMEOUT`] has passed, and it never votes for a peer
@@ -154,8 +156,8 @@ impl Paxos {
         }
     }
 
-    /// Notes the votes that a peer reports. Stops this node and returns `false` if it lacks one of
-    /// its own.
+    /// Notes the votes that a peer reports. If the peer knows of a vote that this node has cast and
+    /// lost, stops this node and returns `false`.
     pub(super) fn check_votes(&mut self, votes: &[KnownVote], fx: &mut Fx) -> bool {
         for &vote in votes {
             let KnownVote { voter, ballot, slot } = vote;

@@ -1,9 +1,10 @@
 //! How the nodes of a group come to have the same membership.
 //!
 //! Every request has the sender's membership as its [`Stamp`]. The receiver first adopts that
-//! membership if it is newer. It then serves the request only if the two are the same, and otherwise
-//! replies with its own. So a node cannot win a promise, a vote or a chosen value from a peer without
-//! learning of every change that the peer knows.
+//! membership if it is newer. The receiver then serves the request only if both nodes have the same
+//! membership, and otherwise replies with its own membership. So a node cannot win a promise, a vote or
+//! a chosen value from a peer without learning of every change that the peer knows. Otherwise a node
+//! that has missed changes could take a majority of outdated voters for a quorum.
 //!
 //! `change` has the leader's side, and `joining` the time before and after a node is a member.
 
@@ -31,7 +32,8 @@ pub(super) struct Contact {
     pub(super) membership: Option<u64>,
     /// The time of its latest reply.
     pub(super) last_reply_at: Option<Time>,
-    /// Whether a node with this id has asked to found the group since then, so it has lost its log.
+    /// Whether a node with this id but another disk has asked to found the group since the latest
+    /// reply. If so, the member has lost its log.
     pub(super) is_refused: bool,
 }
 
@@ -73,8 +75,8 @@ impl Paxos {
 
     /// Adopts a membership that this node's own ballot has not chosen, if it is newer.
     ///
-    /// A leader or candidate steps down. Its promises came from the earlier voters, and the new ones
-    /// may have chosen values that none of those knows.
+    /// A leader or candidate steps down. Its promises came from the earlier voters, and the new voters
+    /// may have chosen values that none of those promises has reported.
     fn adopt_from_peer(&mut self, now: Time, membership: Arc<Membership>, fx: &mut Fx) {
         if membership.group != self.membership.group || membership.number <= self.membership.number
         {
@@ -88,9 +90,11 @@ impl Paxos {
         self.adopt(now, membership, fx);
     }
 
-    /// Makes a chosen membership this node's own. Nothing else changes it.
+    /// Makes a chosen membership this node's own. No other function changes the membership of a running
+    /// node.
     pub(super) fn adopt(&mut self, now: Time, membership: Arc<Membership>, fx: &mut Fx) {
-        // This record precedes every vote that rests on it, and every record with a later `committed`.
+        // Save the membership first. Its record must precede every vote that is cast in this
+        // membership, and every record whose `committed` covers the membership's slot.
         fx.save(NodeRecord::Membership(Arc::clone(&membership)));
         self.contacts.durable_notice = Some(fx.reply_to_self(Reply::Durable));
 

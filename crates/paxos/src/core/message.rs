@@ -63,7 +63,8 @@ impl Stamp {
     }
 }
 
-/// A request of type `M` with its stamp. It may skip the log if `M` may, since the membership is chosen.
+/// A request of type `M` with its stamp. It is `Immediate` if `M` is, because a stamp names only a
+/// membership that is already chosen.
 pub(super) struct Stamped<M> {
     pub(super) stamp: Stamp,
     pub(super) request: M,
@@ -119,7 +120,8 @@ pub enum Reply {
     FetchReply(FetchReply),
     /// The reply to `Forward`.
     ForwardReply(ForwardReply),
-    /// The reply to a request whose [`Stamp`] is not the sender's membership. `None` if it has none.
+    /// The replying node's membership, sent if the request's [`Stamp`] names another membership. `None`
+    /// if the replying node has no membership yet.
     Membership(Option<Arc<Membership>>),
     /// The reply to [`Request::Founding`].
     Founding(Answer),

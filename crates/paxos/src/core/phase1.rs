@@ -1,4 +1,10 @@
 //! Phase 1 between nodes: campaigns, and promises that arrive in pages.
+//!
+//! A candidate sends `Prepare` to all voters, and repeats the calls that fail. An acceptor may have
+//! more votes than fit in a message, so each promise reports one *page* of slots. If the candidate asks
+//! for the slots from 10 on, and only the votes in 10 to 14 fit, the promise covers `10..15`, and the
+//! candidate asks again from 15. An acceptor counts toward the quorum only after its last page, because
+//! any page may hold the vote for a chosen value.
 
 use protocol::{CallId, NodeId, PeerReply, Responder, Time};
 
@@ -25,7 +31,7 @@ pub(super) struct Prepares {
     pending: Vec<PendingPrepare>,
     /// The acceptors whose call has failed.
     failed: Vec<NodeId>,
-    /// The time at which to call those again.
+    /// The time at which to call the acceptors in `failed` again.
     pub(super) retry_at: Time,
 }
 
@@ -193,7 +199,9 @@ impl Paxos {
         self.start_replication(now, start);
         self.forget_committed(fx);
         if is_state_ahead && self.is_only_voter() {
-            // The state was saved along with a forced membership, and no peer has those slots.
+            // The application's state covers slots that the log lacks, as it can when the membership
+            // was forced (`ForceMembership`). No peer has those slots, so commit them without their
+            // values.
             self.skip_applied(self.delivery.next, fx);
         }
 

@@ -1,5 +1,9 @@
 //! Phase 2 between nodes: proposals, votes and refusals.
 //!
+//! The leader sends `Accept` to its peers and votes itself. Each vote, the leader's too, counts only
+//! once it is durable. When a quorum has voted, the leader learns the value. The followers learn it
+//! from the *watermark*, the range of chosen slots on a later `Accept` or heartbeat.
+//!
 //! `replication` decides when a leader proposes, and when each peer gets the proposal.
 
 use protocol::{PeerReply, Responder, Time};
@@ -48,7 +52,8 @@ impl Paxos {
         }
 
         if proposal.value.is_membership() {
-            // The vote needs all earlier slots, the last of which this message announces.
+            // An acceptor votes for a membership only if it has committed all earlier slots. So apply
+            // the watermark first, which may announce the last of those slots.
             self.on_watermark(ballot, &watermark, fx);
         }
         let reply = self.vote(proposal, fx);
@@ -105,14 +110,14 @@ impl Paxos {
             }
         }
 
-        // The reply has made room in the voter's window.
+        // The voter now has one unanswered `Accept` fewer, so send it the proposals that had to wait.
         self.send_missing_accepts(voter, fx);
     }
 
     /// Handles a refusal: steps down for a higher ballot, or fetches what the acceptor has committed.
     ///
-    /// The leader's proposals stay open meanwhile. That acceptor may fail before it has sent the
-    /// values, and the others can still choose them.
+    /// During the fetch, the leader keeps collecting votes for its proposals. The refusing acceptor may
+    /// fail before it has sent the values, and the other acceptors can still choose them.
     pub(super) fn on_nack(&mut self, now: Time, origin: &PeerReply<()>, nack: Nack, fx: &mut Fx) {
         self.election.observe_ballot(nack.promised);
         if self.role.ballot().is_some_and(|ballot| nack.promised > ballot) {
@@ -128,7 +133,8 @@ impl Paxos {
         }
     }
 
-    /// Forgets the votes in the slots that this node has committed. A leader gives them up too.
+    /// Forgets the votes in the slots that this node has committed. A leader also abandons its open
+    /// proposals in those slots.
     pub(super) fn forget_committed(&mut self, fx: &mut Fx) {
         self.acceptor.forget_committed(&self.chosen_log);
         if let Role::Leader(leader) = &mut self.role {

@@ -155,7 +155,8 @@ impl Paxos {
             if recovery_slot.is_some() { ProposalKind::Recovered } else { ProposalKind::New };
 
         let is_ready = if self.has_unproposed_change() || leader.must_repropose_membership(slot) {
-            // A membership waits for all earlier slots, which the voters may have to fetch from here.
+            // Propose a membership only once this leader has committed all earlier slots. The voters
+            // need those slots before they vote, and may have to fetch them from this leader.
             self.chosen_log.committed() == slot
         } else {
             recovery_slot.is_some() || self.replication.is_batch_ready()
@@ -186,7 +187,8 @@ impl Paxos {
         let kind = self.proposal_kind(slot);
         let replication = &mut self.replication;
 
-        // The value's copies, one for each peer, may have to wait for all that is in flight.
+        // Estimate when the value will have arrived. Its copies, one for each peer, may have to wait
+        // for all values that are already in flight.
         let in_flight_kib =
             (replication.in_flight_bytes() + bytes * replication.peers.len()) / 1024;
         let value = InTransit { slot, bytes, arrives_by: now.plus(transfer_time(in_flight_kib)) };
@@ -251,8 +253,9 @@ impl Paxos {
         peer.is_paused = true;
         peer.sent_below = Slot(0);
 
-        // The reply resumes replication. Without a limit, the two messages would alternate at the
-        // speed of the network for as long as only the connection for values is down.
+        // A healthy reply to the heartbeat resumes replication. Send at most one extra heartbeat per
+        // broadcast: if only the connection for values is down, heartbeats and failing `Accept`s would
+        // otherwise alternate at the speed of the network.
         if !was_paused && !peer.has_extra_heartbeat {
             peer.has_extra_heartbeat = true;
             let heartbeat = self.next_heartbeat(None);
@@ -319,9 +322,10 @@ fn accept(proposal: &Proposal, watermark: &Watermark, in_flight_kib: usize) -> A
     Accept { ballot, slot, value, watermark: watermark.clone(), in_flight_kib }
 }
 
-/// Returns whether a window of `batches` has room for a value beside `values`.
+/// Returns whether one more value may be in flight beside `values`, under a limit of `batches`.
 ///
-/// Recovered values cannot be batched, so as many of them fit as would fill that many batches.
+/// Recovered values must stay in their own slots, and cannot be merged into batches. So more than
+/// `batches` of them may be in flight, until their bytes would fill that many batches.
 fn has_room<'a>(
     values: impl ExactSizeIterator<Item = &'a InTransit>,
     batches: usize,

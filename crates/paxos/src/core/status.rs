@@ -61,7 +61,7 @@ pub struct PeerHealth {
     pub lag: Option<u64>,
     /// Whether it has reported to this leader that its disk is too slow.
     pub is_disk_stalled: bool,
-    /// Whether it has since come back with another disk, with which it may not vote.
+    /// Whether the member has come back with another disk since its latest reply. It may not vote then.
     pub is_refused: bool,
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn with_backoff(timeout: Duration, failures: u32) -> Duration {
 
 impl Accept {
     /// Returns the interval at which to resend this proposal over a transport that may lose it
-    /// silently. The first copy leaves before the leader would report itself unhealthy.
+    /// silently. The first resend leaves before the leader would report itself unhealthy.
     pub(crate) fn resend_interval(&self, config: &Config) -> Duration {
         (config.tuning.stall_timeout / 2).max(config.tuning.heartbeat_interval)
             + transfer_time(self.in_flight_kib)

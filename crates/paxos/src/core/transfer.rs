@@ -11,7 +11,7 @@ use super::{Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, Ti
 use crate::agreement::Ballot;
 
 /// A peer is *close* behind the leader if it lacks at most this many committed slots. The leader stops
-/// proposing once its successor is.
+/// proposing once its successor is close behind.
 pub(super) const CLOSE_LAG_SLOTS: u64 = 64;
 /// The time allowed for each of the two steps, in election timeouts.
 const STEP_TIMEOUTS: u32 = 2;
@@ -56,7 +56,8 @@ impl Paxos {
         }
     }
 
-    /// Starts a transfer. Only the replies to heartbeats advance it, so the next ones are not delayed.
+    /// Starts a transfer, and makes the next heartbeats due at once, because only the replies to
+    /// heartbeats advance a transfer.
     pub(super) fn start_transfer(&mut self, now: Time, to: Option<NodeId>) {
         self.replication.transfer = Some(self.new_transfer(now, to));
         self.replication.heartbeat_at = now;

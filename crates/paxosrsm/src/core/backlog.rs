@@ -32,8 +32,9 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// While an entry or a query has waited for longer than this, the leader answers new requests with `Busy`.
 /// Otherwise it would fall ever further behind, with work whose clients have long given up.
 const MAX_DELAY: Duration = Duration::from_secs(2);
-/// A backlog of more bytes is applied without pauses. A follower cannot refuse entries, so this is how it
-/// slows down a leader that is faster. The log that a restart applies again is usually smaller.
+/// A backlog of more bytes is applied without pauses. A follower cannot refuse entries, but it handles
+/// no messages while it applies them, which slows down a faster leader. The log that a restart applies
+/// again is usually smaller than this limit.
 const MAX_BACKLOG_BYTES: usize = 128 << 20;
 /// The bytes that a command counts besides its length, because even an empty command makes the log grow.
 const COMMAND_OVERHEAD_BYTES: usize = 8;
@@ -71,7 +72,8 @@ pub(super) struct Backlog {
     recovered: Slot,
     /// Without a stopwatch, a slice ends only at [`MAX_RESULT_BYTES`].
     pub(super) stopwatch: Option<Box<dyn Stopwatch>>,
-    /// The driver passes one `now` to a whole batch of inputs, so these steps share a slice.
+    /// The time of the step that began the current slice. The driver passes one `now` to a whole batch
+    /// of inputs, so these steps share a slice.
     slice_start: Option<Time>,
     /// The size of the replies of all steps at the time `latest_step`.
     pub(super) result_bytes: usize,

@@ -1,12 +1,14 @@
 //! Downloading and installing a peer's snapshot.
 //!
-//! Each `NeedSnapshot` is an offer to the [`Receiver`], whose chunks go straight to a file. The tag
-//! is the index, because snapshots with the same index are identical; if a `HashMap` makes them
-//! differ, a mixed file fails its checksum.
+//! The consensus core outputs `NeedSnapshot` when a peer has truncated entries that this replica lacks.
+//! The replica passes that on as an offer to the [`Receiver`], which requests the chunks, and the
+//! chunks go straight to a file. A snapshot's *tag*, its name in the transfer, is its index. Snapshots
+//! with the same index are identical, so a download can resume at another peer. If a `HashMap` makes
+//! the snapshots differ, the mixed file fails its checksum.
 //!
-//! Once the file is verified and durable, the old state is freed, and only then is the new one
-//! decoded. In between, the replica votes and forwards requests, but does not apply commands,
-//! answer queries or lead.
+//! Once the file is verified and durable, the old state is freed, and only then is the new state
+//! decoded, so that the two are never in memory together. In between, the replica votes and forwards
+//! requests, but does not apply commands, answer queries or lead.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,8 @@
 //! Forwarding a client's request from a follower to the leader.
 //!
-//! A leader that falls silent never replies. So a request waits only until there is a new one.
+//! The follower relays the leader's reply to the client. A leader that has failed never replies, so the
+//! follower stops waiting shortly after it learns of a new leader. The follower then handles a query
+//! anew. A command fails with `OutcomeUnknown`, because the old leader may have proposed it.
 
 use std::time::Duration;
 
@@ -69,7 +71,8 @@ impl<C: Consensus> Replica<C> {
         }
     }
 
-    /// Ends the wait for former leaders. Only its client may repeat a command, which may have been applied.
+    /// Ends the wait for the replies of former leaders. Queries are handled anew. A command may have
+    /// been applied, so only its client may repeat the command.
     pub(super) fn abandon_old_forwards(&mut self, now: Time, fx: &mut Effects<Self>) {
         let abandoned: Vec<_> = self
             .forwarded

@@ -1,6 +1,8 @@
 //! Evaluating queries: each one waits until the state has all entries below its index.
 //!
-//! A query that waits for longer than that sees a later state, which is still linearizable.
+//! A query also waits while an entry is partly applied, and during the pause between two time slices of
+//! the state machine (`backlog`). The query may then see more entries than its index demands. That is
+//! still linearizable, because those entries were committed before the query is answered.
 
 use std::collections::VecDeque;
 

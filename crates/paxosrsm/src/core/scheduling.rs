@@ -1,7 +1,8 @@
 //! Carrying out the actions of the [scheduler](crate::scheduler).
 //!
-//! Replies and `EvaluateNow` happen right after the scheduler's step. The other requests wait for the end of
-//! the replica's step, because the replica may be in the middle of the consensus core's outputs.
+//! Replies and `EvaluateNow` happen right after the scheduler's step. `Propose`, `Read` and `Evaluate`
+//! wait for the end of the replica's step. The scheduler may have run while the replica was handling
+//! the outputs of the consensus core, and the remaining outputs must be handled first.
 
 use std::{collections::VecDeque, mem, time::Duration};
 
@@ -135,8 +136,8 @@ impl<C: Consensus> Replica<C> {
 
     /// Leaves for the next step any requests that the scheduler released during this wake-up.
     ///
-    /// A wake-up must leave the deadline in the future. Proposing these requests now would start a
-    /// new batch, which is due immediately.
+    /// After an `Input::Wake`, a core's deadline must lie in the future. Proposing these requests now
+    /// would break that rule, because they would start a new batch, which is due immediately.
     pub(super) fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(now, fx);
         if !self.scheduled.later.is_empty() {

@@ -1,6 +1,13 @@
 //! Taking snapshots, and serving them to lagging replicas.
 //!
-//! The log is truncated only after the snapshot that replaces it is durable.
+//! A snapshot writes the whole state, so a larger state gets snapshots less often. By default, a
+//! replica with peers starts a snapshot after about 64 MiB of commands if its state is small, and after
+//! about 256 MiB if its state has 1 GiB. The snapshot worker writes the file while the replica goes on.
+//!
+//! The log is truncated only after the snapshot that replaces it is durable, or a crash would lose
+//! both. A peer that downloads a snapshot needs the entries after it, so that peer *holds* the log: the
+//! truncation waits. The replica also keeps one older snapshot, in case the latest is damaged or a peer
+//! is still downloading the older one.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -136,7 +143,8 @@ impl<C: Consensus> Replica<C> {
         self.snapshots.changed_bytes += bytes + freed;
 
         if self.snapshots.changed_bytes >= self.snapshot_threshold() {
-            // A pause must not let the log grow by more than the usual interval.
+            // End any pause after a failure, so that the log grows by at most one threshold between two
+            // attempts.
             self.snapshots.paused_until = None;
             self.start_snapshot(fx);
         } else if self.snapshots.is_postponed || self.has_unsaved_entries() {
@@ -183,7 +191,8 @@ impl<C: Consensus> Replica<C> {
 
     /// Starts a snapshot, unless one is being written or installed, or has just failed.
     pub(super) fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
-        // The last case is a download that was not installed, because the backlog has all its entries.
+        // `applied` is below `durable` if a downloaded snapshot was not installed, because all its
+        // entries were delivered by then. A new snapshot would be older than the downloaded one.
         if self.snapshots.writing.is_some()
             || self.snapshots.paused_until.is_some()
             || self.downloader.is_restoring()
@@ -242,8 +251,9 @@ impl<C: Consensus> Replica<C> {
         }
 
         self.snapshots.retention.on_snapshot(self.snapshots.log_bytes);
-        // A peer cannot hold the log for a snapshot that is gone, or on a full disk. Where the held log
-        // fills the memory, writes wait instead: each new download would meet the same end.
+        // Stop keeping the log for a peer if its snapshot is gone, or if the disk is full. A lack of
+        // memory does not end the hold, and writes wait instead: the peer would need another download,
+        // and the log that is held for that download would fill the memory again.
         let is_disk_full = self.space.is_full() && self.space.is_disk_full;
         if self.snapshots.served < self.snapshots.previous || is_disk_full {
             self.snapshots.retention.release();
@@ -277,7 +287,8 @@ impl<C: Consensus> Replica<C> {
         self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
     }
 
-    /// Stops keeping the log for a peer that has probably caught up. The usual hold is much longer.
+    /// Stops keeping the log for a peer that has probably caught up. Called while memory is short,
+    /// because a hold otherwise lasts much longer.
     pub(super) fn release_idle_hold(&mut self, now: Time, fx: &mut Effects<Self>) {
         let seconds = self.application.memory_bytes() / INSTALLED_BYTES_PER_SECOND;
         if now.since(self.snapshots.served_at) > MIN_INSTALL_TIME + Duration::from_secs(seconds) {

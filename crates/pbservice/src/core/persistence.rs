@@ -1,7 +1,13 @@
 //! Logging, incremental checkpoints and recovery.
 //!
+//! A server logs each operation that it applies, and replays the log after a restart. To keep the log
+//! from growing forever, the server logs its whole state as a *checkpoint*, and then truncates the
+//! records before that checkpoint. Writing a large state at once would delay the pings, which wait for
+//! the log, and the server would be suspected. So the checkpoint is logged in chunks between the
+//! operations: about 128 KiB of state after each 32 KiB of operations.
+//!
 //! The log also lists the *incarnations* (runs of this server) that wrote it. After a restart, the
-//! server reports them to the view service in order to inherit their role.
+//! server reports these incarnations to the view service in order to inherit their role.
 //!
 //! A new backup keeps its last complete state, the *old copy*, until the new one has arrived. The
 //! old copy is never served. An operator can export it if the primary's disk fails meanwhile.
@@ -26,16 +32,16 @@ const CHUNK_INTERVAL: usize = MAX_CHUNK_BYTES / CHECKPOINT_RATIO;
 
 /// The number of keys of a discarded old copy that are freed in one step.
 ///
-/// Freeing millions at once would delay the backup's pings. It would lose its role, receive the
-/// state again, and stall again at the end of that transfer.
+/// Freeing millions of keys at once would delay the backup's pings. The backup would lose its role,
+/// receive the state again, and stall again at the end of that transfer.
 const KEYS_FREED_PER_STEP: usize = 65_536;
 
 /// The number of checkpoint chunks written after each measurement of the disk space, while space is
 /// short.
 const CHUNKS_PER_MEASUREMENT: usize = 8;
 
-/// The incarnation under which the old copy is logged again. It tells recovery that the copy is out
-/// of date, so the server inherits no role. The view service never issues this number.
+/// The incarnation under which the old copy is logged again. This number tells recovery that the copy
+/// is out of date, so the server inherits no role. The view service never issues this number.
 const STALE_COPY: Incarnation = Incarnation(0);
 
 /// A checkpoint whose chunks are still being logged.
@@ -63,7 +69,8 @@ pub(super) struct Persister {
     /// Bytes logged since the last checkpoint began.
     bytes_since_checkpoint: usize,
     checkpoint: Option<RunningCheckpoint>,
-    /// Bytes of operations that no checkpoint chunk has matched yet. Negative after a large chunk.
+    /// Sets the pace of a checkpoint: logged operations add their bytes, and each chunk subtracts at
+    /// least [`CHUNK_INTERVAL`]. Negative after a large chunk.
     chunk_credit: isize,
     /// The last complete state, kept until a new one has arrived.
     old_copy: Option<State>,
@@ -155,8 +162,9 @@ impl Persister {
             return;
         };
 
-        // Failed transfers must not fill the disk, so log the old copy again and truncate
-        // everything before it.
+        // The records of failed transfers follow the old copy in the log, so they cannot be truncated
+        // without it. Before they fill the disk, log the old copy again and truncate everything before
+        // the new records.
         let copy_bytes = old_copy.transfer_bytes();
         let has_space = copy_bytes as u64 <= self.available_bytes;
         if has_space && self.abandoned_bytes > self.checkpoint_bytes.max(copy_bytes) {
@@ -390,8 +398,9 @@ impl Replica {
 
     /// Rebuilds a server from its log. Pass no records for a new server.
     pub fn recover(config: Config, records: impl IntoIterator<Item = (Lsn, Record)>) -> Self {
-        // The log may have kept truncated records, and so begin in the middle of a checkpoint or a
-        // transfer. Its last chunk would mark the state as complete without the earlier keys.
+        // Skip to the first record with which a state begins. The log may have kept truncated records,
+        // and so begin in the middle of a checkpoint or a transfer, whose last chunk would mark the
+        // state as complete without the earlier keys.
         let records = records.into_iter().skip_while(|(_, record)| {
             !matches!(record, Record::StartedEmpty(_) | Record::Wiped(_) | Record::Checkpoint(_))
         });

@@ -71,8 +71,8 @@ pub(super) struct Primary {
 }
 
 impl Replica {
-    /// Applies and forwards a new command. Every other request is answered from the state, after a
-    /// round trip to the backup.
+    /// Applies and forwards a new command or the opening of a session. Every other request is answered
+    /// from the state, after a round trip to the backup if replies must wait.
     pub(super) fn on_client_request(
         &mut self,
         now: Time,
@@ -249,7 +249,8 @@ impl Replica {
         primary.fail_pending(fx);
     }
 
-    /// Queues the next chunk of the state, after all operations that it reflects.
+    /// Queues the next chunk of the state. In the stream, the chunk follows all operations whose
+    /// effects it contains.
     pub(super) fn queue_next_chunk(&mut self, now: Time) {
         let RoleState::Primary(primary) = &mut self.role else { return };
         let Phase::Transferring(progress) = &primary.phase else { return };
@@ -259,9 +260,9 @@ impl Replica {
 
         let (chunk, progress) = self.state.next_chunk(progress);
         if progress == TransferProgress::Complete && primary.stream.has_chunk() {
-            // Replies wait for the backup once the last chunk is queued, so first let the backup
-            // acknowledge the earlier chunks. Otherwise each unreachable backup would block clients
-            // until it times out.
+            // Hold the last chunk back until the backup has acknowledged the earlier chunks. Replies
+            // wait for the backup once the last chunk is queued, so an unreachable backup would
+            // otherwise block clients until that backup times out.
             return;
         }
 

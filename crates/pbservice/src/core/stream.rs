@@ -1,4 +1,8 @@
 //! The replication stream: the primary's queue of items that the backup has not acknowledged.
+//!
+//! An *item* is an operation, a chunk of the state or a probe. An item stays in the queue until the
+//! backup acknowledges it, so a lost message loses no item. If items 5 to 9 are queued and their
+//! forward fails, the next forward starts at 5 again, and may also carry items that were queued since.
 
 use std::collections::VecDeque;
 

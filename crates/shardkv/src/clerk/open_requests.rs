@@ -99,11 +99,13 @@ impl OpenRequests {
         self.closed_up_to(client, self.last_seq)
     }
 
-    /// Returns the closed requests of `client` whose numbers are at most `last`.
+    /// Returns the closed requests of `client` whose numbers are at most `last`. If `last` is 7, and 3
+    /// and 5 are open, the result is "below 8, except 3 and 5".
     fn closed_up_to(&self, client: ClientId, last: SeqNum) -> ClosedRequests {
         let mut open = self.under(client).take_while(|seq| *seq <= last);
         let except = open.by_ref().take(MAX_OPEN_REQUESTS).collect();
-        // If the list is too short for all open requests, nothing above its end counts as closed.
+        // `except` has a limited length. If an open request does not fit, only requests below that
+        // request count as closed.
         let below = open.next().unwrap_or(SeqNum(last.0 + 1));
         ClosedRequests { below, except }
     }
@@ -120,8 +122,9 @@ impl OpenRequests {
 
     pub(crate) fn set_client_id(&mut self, client: ClientId) {
         self.client = Some(client);
-        // The ids of dropped `OpenRequest`s must not pile up for ever. Removing all ids of an earlier
-        // client id closes none of them: its remaining requests now carry a `first_incomplete` of 0.
+        // The id of a dropped `OpenRequest` stays open. So that such ids do not pile up, forget all ids
+        // of earlier client ids. That closes no request: a forgotten request now carries a
+        // `first_incomplete` of 0.
         if self.ids.len() > MAX_OPEN_REQUESTS {
             self.ids.retain(|id| id.client == client);
             self.unreported.forget_all_but(client);

@@ -1,8 +1,14 @@
 //! Finds the replica for each attempt: the leader of the group that serves the request's shards.
 //!
-//! The cached shard map names the owner. While a shard migrates, its old owner still serves it, and
-//! the router remembers that as a *redirect*. A group that has newer members than the map answers
-//! with them, and the router corrects its copy.
+//! The cached shard map names the owner. But while a shard migrates, its old owner serves it until the
+//! freeze. Suppose that shard 1 moves from group 2 to group 1:
+//!
+//! 1. Group 1 answers `WrongGroup`, and names group 2. The router notes a *redirect* of shard 1 to group 2.
+//! 2. Requests for shard 1 go to group 2, until group 2 has frozen the shard and answers `WrongGroup` too.
+//! 3. The router removes the redirect, and requests go to group 1 again.
+//!
+//! A group whose members are newer than those in the map answers with its members, and the router
+//! corrects the cached map.
 
 use std::{cmp::Ordering, sync::Arc, time::Duration};
 
@@ -20,8 +26,8 @@ use crate::{clerk::request::Route, command::WrongGroup, hash_map::Map};
 /// request waits at the new owner, and tries the old one only once in this many attempts.
 const MAX_REDIRECTS: u32 = 8;
 
-/// How many times a request waits for a group that is behind the cached map. It then checks that the
-/// shardmaster still has that map.
+/// How many times a request retries at a group that is behind the cached map. The clerk then fetches
+/// the map again, in case the shardmaster no longer has that map.
 const MAX_WAITS: u32 = 16;
 
 /// What to do next for a request. See [`Step`](super::Step).
@@ -253,7 +259,8 @@ impl Router {
     fn old_owner(&self, shards: &[ShardId], wrong_group: WrongGroup) -> Option<Gid> {
         let map = self.map.as_ref()?;
 
-        // A new owner that is stuck in an earlier configuration cannot name the old one.
+        // A new owner that has not adopted the reassignment yet cannot name the old owner, so look the
+        // old owner up in the cached map.
         for &shard in shards {
             if map.assignment(shard).is_some_and(|assignment| assignment.since > wrong_group.config)
             {
@@ -284,7 +291,8 @@ impl Router {
             return self.attempt(search, jitter);
         }
 
-        // Requests that fail together move on by one replica, not by one each.
+        // Move on to the next replica, unless another request has done so already. Otherwise three
+        // requests that fail together would move on by three replicas.
         if self.leaders.get(&search.gid) == Some(&search.to) {
             let following = members.keys().find(|node| **node > search.to);
             if let Some(next) = following.or(members.keys().next()) {
@@ -343,8 +351,9 @@ impl Clerk {
         }
     }
 
-    /// Caches the answer of the shardmaster's leader whatever its number, because a recovered
-    /// shardmaster issues numbers again. Pass the answers in their order.
+    /// Caches a map from the shardmaster's leader, even if its number is not higher than that of the
+    /// cached map. A shardmaster that was recovered from an old copy uses numbers a second time. Pass
+    /// the maps in the order of the leader's answers.
     pub(crate) fn set_latest_map(&mut self, map: impl Into<Arc<ShardMap>>) {
         let map = map.into();
         let has_same_number = self.router.map.as_ref().is_some_and(|cached| cached.num == map.num);
@@ -366,8 +375,9 @@ impl Clerk {
         groups.into_values().collect()
     }
 
-    /// Handles the end of a request's time. If it ended before all replicas of a silent group were
-    /// tried, later requests go to an old owner, which they would otherwise never reach.
+    /// Notes that a request has run out of time. If some but not all replicas of its group have failed
+    /// it, later requests are redirected to the next group that may serve the shard. Otherwise requests
+    /// with a short timeout would never get past a silent group.
     pub fn on_deadline<R>(&mut self, pending: &PendingRequest<R>) {
         let search = &pending.search;
         let members = self.router.map.as_ref().and_then(|map| map.members(search.gid));

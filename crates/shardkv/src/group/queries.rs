@@ -24,6 +24,10 @@ impl<A: Attachment> Group<A> {
     }
 
     /// Reads a chunk of an outgoing or frozen shard for its new owner.
+    ///
+    /// If this group has no copy for the migration of `config`, the result is `Skipped` or
+    /// `NoSuchShard`. `Skipped` proves that the shard will not come, so the new owner can stop waiting.
+    /// `NoSuchShard` says only that the shard is not here.
     pub(crate) fn transfer_chunk(
         &self,
         shard: ShardId,

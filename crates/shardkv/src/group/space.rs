@@ -1,4 +1,9 @@
-//! What each command makes a group keep, so that a full group refuses only what it must.
+//! Says which space each command needs, so that a full group refuses only the commands that it must.
+//!
+//! A write that adds data needs `Headroom`, and is refused when the memory or a disk is full. A command
+//! that adds only bookkeeping, such as the stored response of a delete, draws on the `Reserve` of
+//! memory. The commands that hand a shard over need no space. If a full group refused everything,
+//! clients could not delete keys and shards could not move away, so the group would stay full.
 
 use paxosrsm::{
     SeqNum,
@@ -66,7 +71,8 @@ impl<A: Attachment> Group<A> {
         }
 
         match &request.op {
-            // This frees nothing, so its stored response must leave room for the deletes that do.
+            // Deleting an absent key frees nothing, but stores a response. It gets the lowest priority,
+            // to leave room for the deletes that do free memory.
             kvpaxos::Command::Delete(key) if shard.table.get(key).is_none() => {
                 Space::Reserve(Priority::Read)
             }

@@ -54,9 +54,9 @@ fn write_once(
 impl<A: Attachment> Group<A> {
     /// Applies a write, or repeats its response if it was applied before.
     ///
-    /// A higher layer can refuse a new write with `is_allowed`, which gets the key. Nothing is then
-    /// stored, so a retry can succeed. The client takes `Refused` as final, so that layer must
-    /// replace the answer with one of its own.
+    /// A higher layer can refuse a new write with `is_allowed`, which gets the shard's attachment and the
+    /// key. The answer is then `Refused`, and nothing is stored, so a retry can succeed. But a client does
+    /// not retry after `Refused`, so the higher layer must replace that answer with its own.
     pub fn write(
         &mut self,
         request: WriteRequest,

@@ -1,10 +1,13 @@
 //! Ends the wait for shards that only a lost group can have.
 //!
-//! One of a shard's sources has it. A source that has reached the configuration and has no copy will
-//! never get one. So if all other sources answer that, the shard was with the lost one.
+//! An incoming shard is at one of its *sources*, the earlier owners that the configuration lists. A
+//! source that has reached this configuration and has no copy will never get a copy. So if one source
+//! is lost and all other sources answer `NoSuchShard`, the shard was at the lost source.
 //!
-//! Only the shard's latest owner starts it again. The lost group may have handed it to that owner
-//! already, and an earlier one would then create a second copy.
+//! Only the shard's latest owner starts the shard again without keys (`StartEmpty`). Suppose that this
+//! group waits under configuration 5, and configuration 6 assigns the shard to group 3. The lost group
+//! may have handed the shard to group 3 already. So this group only stops waiting (`Abandon`), or two
+//! groups could serve the shard.
 
 use shardmaster::ConfigNum;
 
@@ -48,7 +51,8 @@ impl Migrator {
         }
     }
 
-    /// Stops this group if it is the lost one, or the old majority of one that has gone on.
+    /// Proposes that this group stop serving, because the shardmaster has found it outdated. The group
+    /// was declared lost, or it is behind a configuration that was reported as installed under its id.
     pub(super) fn on_outdated(&mut self, config: ConfigNum, requests: &mut Requests) {
         if self.outdated_by != config {
             self.outdated_by = config;

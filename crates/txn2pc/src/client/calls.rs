@@ -71,8 +71,9 @@ impl Client {
 
     /// Sends a request of a coordinator whose caller waits until `deadline`.
     ///
-    /// A request for votes ends at that deadline, and its result says whether it can have been applied. If
-    /// it cannot, the coordinator aborts, and the caller learns that at once.
+    /// An `Exec` or a `Prepare` ends at that deadline, and its result says whether any attempt can have
+    /// been applied. If no attempt can, the coordinator may abort without asking that group, and the
+    /// caller learns of the abort at once.
     pub(super) async fn send_for_coordinator(
         &self,
         request: ShardRequest,
@@ -83,7 +84,8 @@ impl Client {
             return self.send(request).await;
         };
 
-        // After the deadline, a prepare only fetches the results of a commit, and gets the usual time.
+        // End the request at the caller's deadline, unless that has passed. A prepare that is sent
+        // later only fetches the results of a commit, and gets the client's usual timeout.
         let mut end = self.store.deadline();
         if self.now() < deadline {
             end = end.min(deadline);
@@ -165,7 +167,11 @@ struct Attempts {
     was_turned_away: bool,
 }
 
-/// A request that corrects its client's clock, and does not queue behind those that wait for its locks.
+/// A `ShardRequest` together with the client that sends it.
+///
+/// The wrapper corrects the client's clock if a leader finds that clock behind, and fills in
+/// `attempts`. It also exempts a transaction that holds locks from the client's limit on waiting calls,
+/// because the calls that use up that limit may be waiting for those locks.
 struct OwnRequest<'a> {
     request: ShardRequest,
     client: &'a Client,

@@ -81,7 +81,8 @@ impl TxnAttempt {
 
         let id = self.open.id();
         let participants = self.participants.clone();
-        // The shard whose vote has decided may be the one that is down, so a known decision is kept.
+        // If the decision is known, the new resolver only delivers it. Counting the votes again could
+        // fail, because the shard whose vote has decided the transaction may be down.
         let resolver = match self.known_decision() {
             Some(decision) => Resolver::decided(id, participants, decision),
             None => Resolver::new(id, participants, OnMissingVote::ForceVote),

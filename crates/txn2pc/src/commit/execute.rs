@@ -1,4 +1,12 @@
 //! Executes a transaction whose keys are all in one group: in one command, and at most once.
+//!
+//! The group's log makes such an `Exec` atomic, so it needs no votes and leaves no key locked. It must
+//! only respect the locks of prepared transactions: if a key is locked, the answer is `Blocked`, and
+//! nothing changes.
+//!
+//! Each shard that the transaction touches stores the outcome, with the results of its own operations.
+//! Suppose that an `Exec` changes shards 1 and 2, the reply is lost, and shard 2 migrates. Both shards
+//! still know the transaction, so neither group applies the retry a second time.
 
 use bytes::Bytes;
 use shardkv::{SeqNum, ShardId, layer::Map};

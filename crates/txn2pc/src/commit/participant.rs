@@ -106,8 +106,9 @@ impl Participant {
 
     /// Phase 2: each shard applies or discards the prepared writes, and releases the locks.
     ///
-    /// An abort is recorded even in a full session. It may have overtaken its prepare, whose locks would
-    /// then stay for as long as another participant is down.
+    /// An abort is recorded even if the client's session is full. The abort may have overtaken its
+    /// prepare. Without the record, that prepare would take locks, and keep them for as long as another
+    /// participant is down.
     pub(crate) fn decide(&mut self, decisions: Vec<Decision>) -> Response {
         let shards: Vec<_> = decisions.iter().map(|decision| decision.shard).collect();
         if let Some(hints) = self.group.wrong_group_for_all(&shards) {
@@ -138,9 +139,10 @@ impl Participant {
 
     /// Makes the shard vote no, unless it has voted.
     ///
-    /// A recovery manager can force a vote even in a full session. That adds one status for a
-    /// transaction that is prepared in another shard, and so was admitted by the session there.
-    /// Only the transaction's own client is told to make room first, because only that client can.
+    /// A recovery manager can force a vote even if the client's session is full. That adds only one
+    /// status for each transaction that the client has got prepared in another shard. The transaction's
+    /// own client gets `SessionFull` instead, because that client can make room by closing requests.
+    /// Only that client sends a `first_incomplete` above 0.
     pub(crate) fn force_vote(
         &mut self,
         id: TxnId,
@@ -155,8 +157,8 @@ impl Participant {
 
         let is_expired = self.group.is_expired(id.client);
         let force_vote = |shard: &mut Shard<ShardTxns>| {
-            // A group that is out of space logs no prepares, so nothing else would discard these
-            // statuses.
+            // Discard the statuses of the client's closed requests, as a prepare does. A group that is
+            // out of space logs no prepares, so its forced votes would otherwise pile up.
             if !is_expired {
                 shard.attachment.statuses.close_below(id.client, first_incomplete);
             }

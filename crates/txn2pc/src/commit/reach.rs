@@ -5,8 +5,9 @@
 //! then never vote yes, so no resolver can ever commit. The coordinator may abort, and unlock the keys in the
 //! other groups.
 //!
-//! Only proof counts. A request that has timed out may have been applied, and so may one that is still in
-//! flight. A shard takes its vote along when it moves, so the requests to all its owners count.
+//! A shard counts as unreached only if every request to it is known not to be applied. A request that
+//! has timed out may have been applied, and so may a request that is still in flight. A shard takes its
+//! vote along when it moves, so the requests to all its owners count.
 
 use std::collections::BTreeMap;
 

@@ -90,7 +90,8 @@ pub struct Resolver {
     status: Option<GlobalTxnStatus>,
     /// While set, only the first participant is sent the decision.
     is_logging_decision: bool,
-    /// Whether the decision was known from the start. If not, a request may be waiting for it.
+    /// Whether the decision was known from the start. A group may then delay the decision to batch it. A
+    /// decision that the resolver had to find out is not delayed, because a request may be waiting for it.
     was_decided: bool,
     pending: PendingCalls<Purpose>,
 }
@@ -404,7 +405,8 @@ fn confirms_decision(status: TxnStatus) -> bool {
     match status {
         TxnStatus::Committed | TxnStatus::Aborted => true,
         TxnStatus::ClientExpired | TxnStatus::Closed => true,
-        // `Absent` confirms a commit too: the shard has lost its yes vote with its group's disks.
+        // A shard answers a commit with `Absent` if it has lost its yes vote with its group's disks.
+        // Repeating the commit would not help.
         TxnStatus::Absent => true,
         TxnStatus::Prepared | TxnStatus::WrongGroup => false,
     }
@@ -548,16 +550,17 @@ impl RecoveryManager {
         vec![self.pending.issue(ManagerPurpose::OrphanScan, Duration::ZERO, request)]
     }
 
-    /// Starts `resolver`, unless its transaction has one or too many are running. A transaction that is
-    /// skipped is reported again later.
+    /// Starts `resolver`, unless its transaction has a resolver already or too many are running. A
+    /// transaction that gets no resolver is reported again later.
     fn start_resolver(&mut self, mut resolver: Resolver, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let id = resolver.id;
         if self.resolvers.contains_key(&id) {
             return Vec::new();
         }
 
-        // While a group is down, the resolvers that wait for its shards can use up the limit. They must
-        // not keep out a transaction on other shards. Each shard adds at most one such exception.
+        // At the limit, a resolver still starts if no running resolver waits for any of its shards.
+        // Otherwise the resolvers that wait for a group that is down could keep out the transactions on
+        // all other shards. Each shard adds at most one such exception.
         let waits_for_same_shard =
             |running: &Running| running.resolver.waits_for_any(&resolver.participants);
         if self.resolvers.len() >= self.max_resolvers
@@ -594,8 +597,9 @@ impl RecoveryManager {
         let timed_out = matches!(result, RequestResult::Timeout | RequestResult::NoSpace(_));
         let requests = resolver.on_result(request_id, result, by_owner);
 
-        // A group that is unreachable or has no space must not tie up a resolver. When that group is
-        // back, its own recovery manager determines the decision.
+        // Once the status is known, a failed request ends the resolver, so that a group that is
+        // unreachable or has no space does not tie it up. When that group is back, its own recovery
+        // manager determines the decision.
         let has_ended = resolver.is_finished() || (timed_out && resolver.status().is_some());
         if !has_ended {
             let purpose = |request_id| ManagerPurpose::Resolve { id, generation, request_id };

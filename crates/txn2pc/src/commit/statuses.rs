@@ -1,12 +1,12 @@
 //! The status that a shard stores for each transaction, in [sessions](ShardSessions) like those of
 //! plain writes.
 //!
-//! Votes and the outcomes of `Exec`s share one table, because a coordinator prepares or forces
-//! votes under the id of an `Exec` whose reply it lacks. With two tables, the transaction could be
-//! applied twice.
+//! Votes share one table with the outcomes of `Exec`s, the transactions within one group. A coordinator that
+//! lacks the reply to an `Exec` may go on to prepare, or to force votes, under the same id. With two tables,
+//! the prepare would not find the `Exec`'s outcome, and the transaction could be applied twice.
 //!
-//! A yes vote stays until the decision, even if its client closes it. And a decision outlives its
-//! client, because another participant may still need it.
+//! A yes vote stays until the decision, even if the client closes the transaction. A decision stays
+//! even after the client id has expired, because another participant may still ask for that decision.
 //!
 //! An outcome is small, but its results can take megabytes. So the values that were read, and all results
 //! after the first few, are *bulky*: they are discarded when there are too many, and the outcome stays.
@@ -28,8 +28,8 @@ use crate::txn::{AbortReason, OpResult, ReadResult, TxnId};
 const MAX_SMALL_RESULTS: usize = 4;
 /// The memory of a status's entry in the index of bulky results, in bytes.
 const INDEX_ENTRY_BYTES: usize = 64;
-/// The size up to which a status copies a value, in bytes. A table keeps a small value in one
-/// allocation with its key, all of which would stay in memory.
+/// The size in bytes up to which a status copies a value instead of sharing it. A table keeps a small
+/// value in one allocation with its key, and a shared value would keep that whole allocation in memory.
 const MAX_COPIED_VALUE_BYTES: usize = 1 << 10;
 
 /// Which of the two decisions ends a transaction.
@@ -118,7 +118,8 @@ impl StoredStatus {
         details + size_of_val(participants.as_slice())
     }
 
-    /// Lets go of all memory that the two estimates above omit.
+    /// Frees the memory that `bulky_results` and `outcome_bytes` do not count. That is the spare capacity of
+    /// the results, and the allocations that small values share with the table.
     fn release_spare_memory(&mut self) {
         let Self::Finished { outcome: Outcome::Committed(results), .. } = self else { return };
         results.shrink_to_fit();

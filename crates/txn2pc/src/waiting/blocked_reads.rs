@@ -54,7 +54,8 @@ struct BlockedRead {
 }
 
 impl BlockedReads {
-    /// Holds a read until `blocker` is [woken](Self::wake), unless the read has waited enough.
+    /// Holds a read until [`wake`](Self::wake) is called for `blocker`. A read that has waited too long
+    /// or too often is answered at once instead.
     pub(super) fn hold(&mut self, cx: &mut Context<'_>, mut request: Pending, blocker: TxnId) {
         // A read that is blocked a second time keeps its deadline.
         let deadline = request.held_since.get_or_insert(cx.now.local).plus(QUEUE_TIMEOUT);
@@ -123,7 +124,7 @@ impl BlockedReads {
 /// Tells the client that its read is still blocked.
 fn give_up(request: Pending, blocker: TxnId) -> Action {
     match Query::decode(&request.bytes) {
-        // The client of a lower or higher layer does not know `Blocked`.
+        // A query of another layer has no result `Blocked`, so its client gets `Busy`.
         Some(Query::Shardkv(_)) | None => Action::Reject(request),
         Some(_) => Action::Reply(request, QueryResult::Blocked(blocker).to_bytes()),
     }

@@ -12,10 +12,11 @@
 //! The put need not keep its lock until it is applied. It is proposed before the next holder's command,
 //! and the log keeps that order.
 //!
-//! A command asks for all its locks at once, so commands cannot deadlock within one group. Locking reads
-//! do ask one after the other. For them the [`Table`] of `lockmgr` uses wound-wait: an older request takes
-//! the locks of a younger holder away. But the table never takes those of a *prepared* transaction, which
-//! may be committed already. A deadlock of prepared transactions is left to `stuck.rs`.
+//! A command asks for all its locks at once, so commands cannot deadlock within one group. But a
+//! transaction can also lock keys one after the other, with *locking reads* (reads for update). For
+//! these the [`Table`] of `lockmgr` uses wound-wait: an older request takes the locks of a younger
+//! holder away. The table never takes the locks of a *prepared* transaction, which may be committed
+//! already. A deadlock of prepared transactions is left to `stuck.rs`.
 
 use std::{collections::VecDeque, mem, time::Duration};
 
@@ -39,8 +40,8 @@ use crate::{
 const LOCK_LEASE: Duration = Duration::from_secs(3);
 /// The maximum total size of the waiting requests. A further one gets `Busy`.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
-/// The memory of the table in bytes at which it takes no further locks. Reads for update are in no other
-/// bound, because they are neither logged nor waiting.
+/// The memory of the table in bytes at which it takes no further locks. No other limit covers the locks
+/// of locking reads, because a granted read is neither in the log nor in the queue.
 const MAX_TABLE_BYTES: usize = 32 << 20;
 /// The bytes that a waiting request counts for each of its locks. This also bounds the work of a step
 /// that grants the whole queue.
@@ -127,7 +128,8 @@ impl LockQueue {
 
         let mut reply = self.acquire(cx, id, waiter.start.timestamp, &waiter.locks);
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
-            // An older transaction has taken the locks of this one's locking reads away, so start over.
+            // An older transaction has taken away the locks of this transaction's locking reads. The table
+            // refuses all further requests of a wounded locker, so close the locker and ask again.
             self.release(cx, id);
             reply = self.acquire(cx, id, self.start_after_wound(&waiter), &waiter.locks);
         }
@@ -280,10 +282,10 @@ impl LockQueue {
 
     /// Returns the timestamp with which a wounded transaction asks for its locks again.
     ///
-    /// Its `Exec` will probably fail, because another transaction has had its keys meanwhile. So the `Exec`
-    /// counts as younger than the present holders. If it wounded them, their commits would fail too and
-    /// wound the next holders, without end. An `Exec` has no locks in other groups, so its waiting cannot
-    /// cause a deadlock.
+    /// A prepare or a locking read keeps its timestamp, but an `Exec` counts as younger than the
+    /// present holders. The `Exec` will probably fail, because another transaction has had its keys
+    /// meanwhile. If it wounded the holders, their commits would fail too and wound the next holders,
+    /// without end. An `Exec` has no locks in other groups, so its waiting cannot cause a deadlock.
     fn start_after_wound(&self, waiter: &Waiter) -> StartTimestamp {
         let mut start = waiter.start.timestamp;
         if let Kind::Exec = waiter.kind {

@@ -1,8 +1,9 @@
 //! The core's calls, over a transport that only carries single messages.
 //!
-//! The core gets exactly one result for each call: the first reply, or a failure after the call's
-//! timeout or a report that the peer is unreachable. It numbers its calls from 1 after each start,
-//! so messages also name the incarnation.
+//! A *call* is a request to a peer. The core gets exactly one result for each call: the first reply, or
+//! a failure after the call's timeout or a report that the peer is unreachable. The core numbers its
+//! calls from 1 after each start. So messages also name the caller's incarnation, or a late reply to
+//! call 5 from before a restart would be taken for the reply to the new call 5.
 //!
 //! The timeout of an `Accept` is too long to repair a loss: if the majority depends on that vote,
 //! the leader is replaced first. An undecided `Accept` is therefore resent within its call. Unlike

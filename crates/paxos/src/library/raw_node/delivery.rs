@@ -1,8 +1,11 @@
 //! Turns the core's decided slots into single commands, each with its index and its client.
 //!
-//! An index does not tell whether its command is the last of its slot. After a restart or a
-//! snapshot, the core therefore delivers that whole slot again, and the commands that the state
-//! already holds are skipped. For the same reason, compaction keeps the slot.
+//! An *index* holds the slot in its high bits, and the command's place in the batch, counted from 1, in
+//! its low 16 bits. So the second command of slot 3 has the index 3 * 65,536 + 2.
+//!
+//! An index does not tell whether its command is the last of its slot. After a restart or a snapshot,
+//! the core therefore delivers that whole slot again, and the commands that the state already holds are
+//! skipped. For the same reason, compaction keeps the slot.
 
 use std::collections::VecDeque;
 
@@ -34,9 +37,9 @@ pub(super) struct Delivery {
     commands: VecDeque<Command>,
     /// The later slots and the reads, in the core's order.
     outputs: VecDeque<Output>,
-    /// A compaction that waits until the log has caught up with the state.
+    /// The slot below which the program has allowed a compaction, until the log has committed that far.
     compact_below: Option<Slot>,
-    /// The compaction that `retention` may still defer.
+    /// The slot below which to compact, as soon as `retention` keeps the log for no peer's download.
     compactable: Slot,
     pub(super) retention: Retention,
     /// The value of `applied` at the last `CompactionDue`.

@@ -1,4 +1,9 @@
 //! Connects a snapshot's [`Receiver`] to the program, and to a transport that may lose messages.
+//!
+//! When the core reports that a peer has compacted slots that this node lacks, the node sends that peer
+//! `Wanted`. The peer's `Offer` starts the download. The node then requests chunks, and hands them to
+//! the program in order. After the last chunk, delivery pauses until the program has installed the
+//! snapshot. The transport reports no lost message, so one timer fails all unanswered requests.
 
 use std::time::Duration;
 
@@ -12,8 +17,8 @@ use crate::{
     snapshot::{Chunk, Receiver},
 };
 
-/// The time after the last request at which all unanswered ones fail. It doubles whenever they do,
-/// or the repeated chunks would fill a slow link.
+/// The time after the last request for a chunk at which all unanswered requests fail. The time doubles
+/// with each such failure, or the repeated chunks would fill a slow link.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most doublings. A chunk takes 8 s at 0.26 Mbit/s.
 const MAX_DOUBLINGS: u32 = 3;

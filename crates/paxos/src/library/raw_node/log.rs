@@ -1,7 +1,9 @@
 //! The records of a node, their recovery, and the jobs that write them.
 //!
-//! Besides the core's records, the log holds *marks*, which say where it begins. A mark is written at
-//! each start, and before older records are deleted.
+//! Besides the core's records, the log holds *marks*, which name the first record that is still needed.
+//! A mark is written at each start, and before older records are deleted. With the last mark, recovery
+//! can tell deleted records from lost ones. If that mark names record 40, any record below 40 may be
+//! missing. A gap from 40 on is an error, because the node may have lost a promise or a vote.
 
 use std::{collections::VecDeque, io, mem};
 
@@ -63,7 +65,8 @@ struct Loaded {
 
 /// A node's view of its storage.
 pub(super) struct Log {
-    /// A random number that was drawn for the empty storage.
+    /// A random number that was drawn for the empty storage. Each mark repeats the number, so that the
+    /// incarnations of a new storage differ from those of an earlier storage.
     storage: u64,
     /// The number of the first record since `open`.
     opened_at: u64,

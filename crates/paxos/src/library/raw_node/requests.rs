@@ -1,4 +1,9 @@
 //! The program's unfinished requests, with their clients and timeouts.
+//!
+//! A request waits in a queue until a leader is known, and then goes to the core. Its *client* is the
+//! value that the program has passed along with the request, and gets back in one event. The error
+//! after a timeout tells whether a retry is safe: a request that is still queued, or a read, has had no
+//! effect, but a command that the core has seen may still be chosen.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,5 +1,9 @@
-//! Serves a program's snapshot, which can be read only once, to a peer's
-//! [`Receiver`](crate::snapshot::Receiver). The latest chunks are kept, in case it asks again.
+//! Serves a program's snapshot to a peer's [`Receiver`](crate::snapshot::Receiver).
+//!
+//! When a peer wants a snapshot, the node asks its program for one, offers the snapshot to the peer,
+//! and reads chunks as the peer requests them. The snapshot can be read only once, from start to end.
+//! So the node keeps the latest `MAX_WINDOW` chunks, in case one is lost and the peer asks again. If
+//! the peer starts over and needs an older chunk, the upload fails.
 
 use std::{
     collections::VecDeque,
@@ -19,7 +23,8 @@ use crate::{
 
 /// The size of a chunk. At 4 Mbit/s it arrives before the peer asks for it again.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The log is held as for a snapshot of at least this size, since only its end shows the real one.
+/// The least size that is assumed for a snapshot when the log is kept for its download. The real size
+/// is known only once the snapshot has been read to its end.
 const MIN_ASSUMED_BYTES: u64 = 2_000_000;
 /// The time between attempts to read from a source that returns `WouldBlock`.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
@@ -184,7 +189,8 @@ impl<C> RawNode<C> {
         if let Some(chunk) = source.latest.iter().find(|chunk| chunk.offset == offset).cloned() {
             self.send(from, Body::Snapshot(Transfer::Chunk(chunk)));
         } else if offset < source.offset && id == source.newest_request {
-            // The request is not merely late: the peer has started over.
+            // The chunk is no longer kept, and cannot be read again. This is the peer's newest request
+            // and not a delayed one, so the peer has started over.
             self.fail_upload(now, from, tag);
         } else if source.can_read_ahead_to(offset) {
             source.requested_offset = source.requested_offset.max(offset);

@@ -1,4 +1,12 @@
 //! The receiver's rule: ask for a window of chunks, and hand them over in order.
+//!
+//! Asking for one chunk at a time would cost a round trip for each. Asking for all at once would fill a
+//! slow link, and the memory in front of a slow disk. So the *window*, the limit on unanswered
+//! requests, starts at 1 and grows to at most 8. It grows by one with each chunk that arrives within
+//! 400 ms, and is halved by a slower chunk.
+//!
+//! A failed request pauses the download. The next offer of the same *tag*, which names the snapshot,
+//! resumes the download without losing the chunks that have arrived.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -29,7 +37,8 @@ pub struct Receiver<T> {
     unwritten: usize,
     /// The snapshot to avoid at each peer.
     rejected: BTreeMap<NodeId, Rejection<T>>,
-    /// The peer that sent the last download, if that was complete. It keeps its log for this node.
+    /// The peer that sent the last download, if the download was complete. That peer keeps the slots
+    /// after its snapshot for this node.
     last_sender: Option<NodeId>,
     /// For each peer, the slot that this node lacked when it last turned away from that peer.
     passed_over: BTreeMap<NodeId, Slot>,
@@ -112,8 +121,9 @@ impl<T> Download<T> {
 }
 
 impl<T: Copy + Default + Eq> Receiver<T> {
-    /// Returns whether to fetch the slot `needed` elsewhere, instead of taking the snapshot of
-    /// `from`. After a download, its source may be the only peer that still has the slot.
+    /// Returns whether to fetch the slot `needed` from another peer, instead of taking the snapshot of
+    /// `from`. The sender of the last download has kept the slots after its snapshot, so that sender
+    /// may still have a slot that `from` has compacted.
     pub fn should_pass_over(&mut self, from: NodeId, needed: Slot) -> bool {
         let has_other_sender = self.last_sender.is_some_and(|sender| sender != from);
         if self.download.is_some() || !has_other_sender {

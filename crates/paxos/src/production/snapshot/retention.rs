@@ -7,11 +7,13 @@ use protocol::Time;
 /// The longest time for which one chunk holds the log.
 const MAX_HOLD: Duration = Duration::from_secs(120);
 
-/// Defers compaction for peers that download. Otherwise a peer under load finds the slots after its
-/// snapshot compacted, and needs one snapshot after another.
+/// Defers compaction for peers that download a snapshot. Otherwise a peer of a busy group would find
+/// the slots after its snapshot compacted, and would need one snapshot after another.
 ///
-/// A slow peer holds the log until the next snapshot, and beyond it only until the log has grown by
-/// the size of the download. From there on, a new download is cheaper than the log.
+/// Such a peer *holds* the log. A hold ends when the peer has been silent for too long, or when a new
+/// download has become cheaper than the log. Suppose that a peer downloads 100 MB, and a new snapshot
+/// allows a compaction when the log has 500 MB. That compaction is deferred, at most until the first
+/// snapshot at which the log has 600 MB or more.
 #[derive(Debug, Default)]
 pub struct Retention {
     hold: Option<Hold>,
@@ -28,7 +30,7 @@ struct Hold {
 }
 
 impl Retention {
-    /// Holds the log for a peer that has asked for a part of a snapshot of `bytes`. It gets one
+    /// Holds the log for a peer that has asked for a part of a snapshot of `bytes`. The peer gets one
     /// second per megabyte to ask again, or to install the snapshot and fetch the later slots.
     pub fn hold(&mut self, now: Time, bytes: u64) {
         let until = now.plus(Duration::from_micros(bytes).min(MAX_HOLD));

@@ -1,4 +1,9 @@
 //! Reads keys into a transaction's read set, with one request for each group.
+//!
+//! The *read set* holds what the transaction has read of each key. A second read of a key is answered
+//! from the read set, so the transaction sees one value for each key. If a key must be fetched again,
+//! for example to lock it, and has changed meanwhile, this attempt of the transaction fails at once,
+//! because its commit would fail.
 
 use std::collections::BTreeSet;
 
@@ -99,7 +104,8 @@ impl Txn {
                 }
                 Ok(())
             }
-            // One half at a time, because a leader queues only one request of a transaction.
+            // The result is too large, or the keys are now in several groups. Read one half after the
+            // other, because a leader queues only one request of a transaction.
             ShardReply::QueryResult(QueryResult::TooLarge) | ShardReply::Split
                 if keys.len() > 1 =>
             {
@@ -107,7 +113,8 @@ impl Txn {
                 self.fetch(first, kind).await?;
                 self.fetch(second, kind).await
             }
-            // A later attempt locks the keys, and so queues with their writers.
+            // Writers have kept the read from finishing, so this attempt of the transaction fails. A
+            // later attempt locks the keys, and so queues with those writers.
             ShardReply::QueryResult(QueryResult::Blocked(_)) => {
                 self.state().is_stale = true;
                 Err(PREEMPTED)
