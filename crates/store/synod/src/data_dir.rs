@@ -59,7 +59,7 @@ impl DataDir {
 
     /// Returns whether the directory has no file of a node.
     pub(crate) fn is_empty(&self) -> bool {
-        matches!(DiskIdentity::peek(&*self.disk), Err(OpenError::Empty { .. }))
+        has_no_node_files(&self.path)
     }
 
     /// Creates the files of a new node.
@@ -92,6 +92,11 @@ impl Drop for DataDir {
 
         remove_empty(&self.new_dirs);
     }
+}
+
+/// Returns whether the directory `path` has no file of a node.
+pub(crate) fn has_no_node_files(path: &Path) -> bool {
+    matches!(DiskIdentity::peek(&RealDisk::read_only(path)), Err(OpenError::Empty { .. }))
 }
 
 fn is_node_file(name: &str) -> bool {
@@ -200,20 +205,25 @@ pub(crate) fn groups_below(path: &Path) -> io::Result<Vec<Gid>> {
 
 /// Returns the node's directory and the group, if `path` is a replica's subdirectory of `synod start`.
 pub(crate) fn replica_of_start(path: &Path) -> Option<(PathBuf, GroupId)> {
-    split_replica_path(path).filter(|(parent, _)| is_of_start(parent))
+    possible_replicas(path).find(|(parent, _)| is_of_start(parent))
 }
 
 /// Returns the node's directory and the group, if `path` is a replica's subdirectory of `synod serve`.
 pub(crate) fn replica_of_groups(path: &Path) -> Option<(PathBuf, GroupId)> {
-    split_replica_path(path)
-        .filter(|(parent, group)| matches!(group, GroupId::Shards(_)) && is_of_groups(parent))
+    possible_replicas(path)
+        .find(|(parent, group)| matches!(group, GroupId::Shards(_)) && is_of_groups(parent))
 }
 
-/// Returns the parent of `path` and the group, if `path` is named like a replica's subdirectory.
-fn split_replica_path(path: &Path) -> Option<(PathBuf, GroupId)> {
-    let path = path.canonicalize().ok()?;
-    let group = group_of_directory(path.file_name()?.to_str()?)?;
-    Some((path.parent()?.to_owned(), group))
+/// Returns the parent and the group for each name of `path` that is like a replica's subdirectory.
+///
+/// A symbolic link has two names. It may be a node's subdirectory that leads elsewhere, or it may
+/// lead from elsewhere to such a subdirectory.
+fn possible_replicas(path: &Path) -> impl Iterator<Item = (PathBuf, GroupId)> {
+    let names = [path.canonicalize(), std::path::absolute(path)];
+    names.into_iter().flatten().filter_map(|name| {
+        let group = group_of_directory(name.file_name()?.to_str()?)?;
+        Some((name.parent()?.to_owned(), group))
+    })
 }
 
 /// Returns the next step for a node of `synod start` whose directory `data` is damaged.

@@ -21,7 +21,7 @@ use cluster::{registry::GroupId, storage::directory_name};
 use protocol::{Gid, NodeId};
 use wal::{
     NodeStorage, OpenError, RealDisk,
-    directory::{ClusterFile, DiskIdentity, check_versions, write_atomically},
+    directory::{ClusterFile, check_versions, write_atomically},
 };
 
 use crate::{
@@ -32,6 +32,10 @@ use crate::{
 /// The next step if the file `groups` is lost or damaged. An older copy could lack a group.
 const LIST_HINT: &str =
     "write the id of each group that this node has ever hosted into that file, one on each line";
+
+/// The next step if one replica is damaged. Giving up the node would weaken its other groups too.
+pub(crate) const DAMAGED_REPLICA_HINT: &str =
+    "move the damaged group's subdirectory out of --data, and leave that group out of --groups";
 
 /// The locked subdirectories of a node. Dropping them before [`keep`](Self::keep) removes the new ones.
 pub(crate) struct GroupDirs {
@@ -67,17 +71,13 @@ impl GroupDirs {
             return Err(OpenError::Empty { dir: root.disk.location() }.into());
         }
 
-        let mut has_replica = false;
+        let mut lost = BTreeSet::new();
         for &group in &dirs.listed {
             let path = replica_path(&root.path, group);
             let Some((dir, file)) = lock_replica(&path, node, group)? else {
-                // A lost replica does not keep the node from hosting its other groups.
-                if groups.contains(&group) {
-                    return Err(lost_replica_error(&path, group));
-                }
+                lost.insert(group);
                 continue;
             };
-            has_replica = true;
 
             if file.is_removed() {
                 dirs.removed.insert(group);
@@ -89,13 +89,12 @@ impl GroupDirs {
         }
 
         // Only a replica's files show that the directory is this node's.
-        if !has_replica {
-            let message = format!(
-                "{} has lost the subdirectories of all its groups: put them back, or go on without \
-                 this node",
-                root.path.display()
-            );
-            return Err(CliError::new(Exit::Environment, message));
+        if lost == dirs.listed {
+            return Err(all_replicas_lost_error(&root.path));
+        }
+        // A lost replica does not keep the node from hosting its other groups.
+        if let Some(&group) = lost.intersection(groups).next() {
+            return Err(lost_replica_error(&replica_path(&root.path, group), group));
         }
         if groups.is_subset(&dirs.removed) {
             return Err(OpenError::Removed.into());
@@ -107,11 +106,7 @@ impl GroupDirs {
     fn read(root: &DataDir, node: NodeId) -> Result<Self, CliError> {
         check_has_no_log(root)?;
         let listed = read_list(&root.path)?;
-        for group in data_dir::groups_below(&root.path)? {
-            if !listed.contains(&group) {
-                check_is_empty(&replica_path(&root.path, group), group)?;
-            }
-        }
+        check_replicas_are_listed(&root.path, &listed)?;
         Ok(Self { node, listed, hosted: BTreeMap::new(), removed: BTreeSet::new() })
     }
 
@@ -166,13 +161,15 @@ impl GroupDirs {
     }
 }
 
-/// Returns the subdirectories that the node in `root` lists for its replicas.
+/// Returns the subdirectories that the node in `root` lists for its replicas. Fails if there is a
+/// further replica.
 pub(crate) fn listed_directories(root: &Path) -> Result<Vec<PathBuf>, CliError> {
     let listed = read_list(root)?;
     if listed.is_empty() {
         let message = format!("{} is missing: {LIST_HINT}", root.join(GROUPS_FILE).display());
         return Err(CliError::new(Exit::Environment, message));
     }
+    check_replicas_are_listed(root, &listed)?;
     Ok(listed.into_iter().map(|group| replica_path(root, group)).collect())
 }
 
@@ -218,14 +215,23 @@ fn lock_replica(
     Ok(Some((dir, file)))
 }
 
+fn check_replicas_are_listed(root: &Path, listed: &BTreeSet<Gid>) -> Result<(), CliError> {
+    for group in data_dir::groups_below(root)? {
+        if !listed.contains(&group) {
+            check_is_empty(&replica_path(root, group), group)?;
+        }
+    }
+    Ok(())
+}
+
 /// Fails if the subdirectory of an unlisted group has files of a replica. An empty one may be a mount
 /// point.
 fn check_is_empty(path: &Path, group: Gid) -> Result<(), CliError> {
-    let disk = Arc::new(RealDisk::read_only(path));
-    if matches!(DiskIdentity::peek(&*disk), Err(OpenError::Empty { .. })) {
+    if data_dir::has_no_node_files(path) {
         return Ok(());
     }
 
+    let disk = Arc::new(RealDisk::read_only(path));
     let is_used = ClusterFile::peek(disk)?.is_some_and(|file| file.is_used());
     let hint = if is_used {
         LIST_HINT.to_owned()
@@ -257,6 +263,15 @@ fn omitted_group_error(path: &Path, group: Gid) -> CliError {
         "the directory also holds {group}, whose other replicas depend on this one: add it to \
          --groups, or move {} away if it is damaged or the group has never joined the store",
         path.display()
+    );
+    CliError::new(Exit::Environment, message)
+}
+
+fn all_replicas_lost_error(root: &Path) -> CliError {
+    let message = format!(
+        "{} has lost the subdirectories of all its groups: put them back, or go on without this \
+         node; if none of those groups has ever joined the store, use --bootstrap with a new --data",
+        root.display()
     );
     CliError::new(Exit::Environment, message)
 }

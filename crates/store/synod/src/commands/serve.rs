@@ -27,7 +27,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, parse_size},
     gateway::{self, MonitorFlags},
-    group_dirs::GroupDirs,
+    group_dirs::{DAMAGED_REPLICA_HINT, GroupDirs},
     memory::MemoryFlag,
     monitor, security,
     service::Service,
@@ -188,9 +188,13 @@ pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
     };
 
     // The libraries advise what a program can do with them.
-    result.map_err(|CliError { exit, message }| {
-        let advice = "go on without the node (only `synod start` replaces one)";
-        CliError { exit, message: message.replace("replace the node", advice) }
+    let advice = match layer {
+        Layer::Shardkv(_) | Layer::Txn2pc(_) | Layer::Datastore(_) => DAMAGED_REPLICA_HINT,
+        _ => "go on without the node (only `synod start` replaces one)",
+    };
+    result.map_err(|CliError { exit, message }| CliError {
+        exit,
+        message: message.replace("replace the node", advice),
     })
 }
 

@@ -136,13 +136,13 @@ fn verify_replicas(dir: &Path, replicas: &[PathBuf], format: Format) -> Result<(
     }
 
     for replica in replicas {
-        if !replica.is_dir() {
+        if !replica.is_dir() || data_dir::has_no_node_files(replica) {
             let hint = if data_dir::is_of_start(dir) {
                 data_dir::rebuild_hint(dir)
             } else {
                 "put it back, or verify the other subdirectories one at a time".to_owned()
             };
-            let message = format!("{} is missing: {hint}", replica.display());
+            let message = format!("{} is missing or empty: {hint}", replica.display());
             return Err(CliError::new(Exit::CheckFailed, message));
         }
         if format != Format::Json {
@@ -153,12 +153,17 @@ fn verify_replicas(dir: &Path, replicas: &[PathBuf], format: Format) -> Result<(
     Ok(())
 }
 
-/// Returns the next step for a damaged directory: `hint`, unless it is a replica of `synod start`.
+/// Returns the next step for a damaged directory: `hint`, unless it is a replica's subdirectory.
 fn repair_hint(dir: &Path, hint: &str) -> String {
-    match data_dir::replica_of_start(dir) {
-        Some((data, _)) => data_dir::rebuild_hint(&data),
-        None => hint.to_owned(),
+    replica_hint(dir).unwrap_or_else(|| hint.to_owned())
+}
+
+/// Returns the next step for the damaged directory `dir`, if it is a replica's subdirectory.
+fn replica_hint(dir: &Path) -> Option<String> {
+    if let Some((data, _)) = data_dir::replica_of_start(dir) {
+        return Some(data_dir::rebuild_hint(&data));
     }
+    data_dir::replica_of_groups(dir).map(|_| group_dirs::DAMAGED_REPLICA_HINT.to_owned())
 }
 
 /// Returns whether the log in `dir` is known to hold Paxos records.
@@ -212,16 +217,14 @@ fn inspect_error(dir: &Path, error: OpenError) -> CliError {
         return cause;
     }
 
-    if let Some((data, _)) = data_dir::replica_of_start(dir) {
+    // The library's advice is about a whole node, so a replica's subdirectory gets its own.
+    if let Some(hint) = replica_hint(dir) {
         let damage = match &error {
             OpenError::Empty { .. } => Some(format!("{} has lost its files", dir.display())),
             error => data_dir::describe_damage(error),
         };
         if let Some(cause) = damage {
-            return CliError::new(
-                Exit::CheckFailed,
-                format!("{cause}: {}", data_dir::rebuild_hint(&data)),
-            );
+            return CliError::new(Exit::CheckFailed, format!("{cause}: {hint}"));
         }
     }
 

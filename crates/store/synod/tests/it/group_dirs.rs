@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Stdio,
     sync::Arc,
@@ -135,6 +136,48 @@ fn node_that_has_lost_a_replica_starts_only_without_that_group() {
     node.run_until_used("1,3", &[3]);
     fs::create_dir(node.path("group-2")).unwrap();
     node.assert_refused("1,2,3", "must not vote in group 2");
+    assert_fails(
+        &node.host.run("wal verify data"),
+        EXIT_CHECK_FAILED,
+        "group-2 is missing or empty",
+    );
+}
+
+#[test]
+fn damaged_replica_leads_to_a_start_with_the_other_groups() {
+    let node = Node::with_two_groups();
+    fs::write(node.path("group-2/cluster"), "damage").unwrap();
+
+    let hint = "move the damaged group's subdirectory out of --data";
+    assert_fails(&node.host.run(&node.line("1,2")), EXIT_STORAGE, hint);
+    assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, hint);
+
+    node.rename("group-2", "../saved");
+    node.run_until_used("1", &[]);
+}
+
+#[test]
+fn mistyped_only_group_leads_to_a_new_directory() {
+    let node = Node { host: TestCluster::unstarted(Topology::Kv) };
+    node.run_until_used("7 --bootstrap", &[7]);
+    node.assert_refused("1", "also holds group 7");
+
+    // Leaving the group out of --groups cannot help a node that has no other.
+    node.rename("group-7", "../saved");
+    for groups in ["1", "7"] {
+        node.assert_refused(groups, "has ever joined the store, use --bootstrap with a new --data");
+    }
+}
+
+#[test]
+fn verify_checks_a_linked_subdirectory_as_a_replica() {
+    let node = Node::with_two_groups();
+    node.rename("group-2", "../elsewhere");
+    symlink(node.path("../elsewhere"), node.path("group-2")).unwrap();
+    assert_ok(&node.host.run("wal verify data"));
+
+    fs::remove_file(node.path("group-2/cluster")).unwrap();
+    assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "cluster is missing");
 }
 
 #[test]
@@ -159,6 +202,7 @@ fn damaged_lost_or_older_list_is_refused() {
 
     fs::write(node.path("groups"), "1\n").unwrap();
     node.assert_refused("1", "group-2 is not listed in the file groups: write the id");
+    assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "group-2 is not listed");
 
     fs::remove_file(node.path("groups")).unwrap();
     node.assert_refused("1,2", "is not listed in the file groups: write the id");
