@@ -83,6 +83,7 @@ pub enum Command {
     /// proposes it.
     Shrink(u64),
     /// A write of one key, or a step of a migration.
+    // Serde skips this variant because it keeps the encoding of `shardkv`; see `impl_layer_codec`.
     #[serde(skip)]
     Shardkv(shardkv::Command),
 }

@@ -52,6 +52,15 @@ enum Purpose {
 }
 
 /// Drives one attempt at a transaction to commit or abort.
+///
+/// The phase follows from whether there is a resolver, and whether there is an outcome:
+///
+/// | resolver | outcome | phase |
+/// |---|---|---|
+/// | no | no | collecting the votes, or the results of a commit that a resolver has found |
+/// | yes | no | a vote is missing, so the resolver determines the decision |
+/// | yes | yes | the resolver delivers the decision |
+/// | no | yes | finished |
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     id: TxnId,
@@ -114,6 +123,24 @@ impl Coordinator {
         }
     }
 
+    /// Sends the prepares, or a single `Exec` if one group serves all shards.
+    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        if by_owner(&self.participants).len() > 1 {
+            return self.prepare(&self.participants.clone(), by_owner);
+        }
+
+        let exec = Command::Exec {
+            leader_time: self.body.time_placeholder(),
+            id: self.id,
+            first_incomplete: self.id.seq,
+            body: self.body.clone(),
+            start: self.start,
+        };
+        self.reach.on_request(&self.participants);
+        let request = ShardRequest::Command(self.participants.clone(), exec);
+        vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
+    }
+
     /// Phase 1: asks `shards` for their votes, in one request for each group.
     fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.reach.on_request(shards);
@@ -135,6 +162,38 @@ impl Coordinator {
             requests.push(self.pending.issue(purpose, Duration::ZERO, request));
         }
         requests
+    }
+
+    /// Handles the result of a request, and returns the next requests to send.
+    pub fn on_result(
+        &mut self,
+        request_id: CallId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<Call> {
+        match self.pending.take(request_id) {
+            Some(Purpose::Exec) => {
+                let result = self.note_result(&self.participants.clone(), result);
+                if !self.is_voting() {
+                    return self.on_late_result(by_owner);
+                }
+                self.on_exec_result(result, by_owner)
+            }
+            Some(Purpose::Prepare(shards)) => {
+                let result = self.note_result(&shards, result);
+                if !self.is_voting() {
+                    return self.on_late_result(by_owner);
+                }
+                self.note_refusals(&result);
+                self.on_prepare_result(shards, result, by_owner)
+            }
+            Some(Purpose::Resolve { generation, request_id })
+                if generation == self.resolver_generation =>
+            {
+                self.on_resolver_result(request_id, result, by_owner)
+            }
+            Some(Purpose::Resolve { .. }) | None => Vec::new(),
+        }
     }
 
     /// Counts the votes of `shards`, and [decides](Self::decide): commit once all participants have
@@ -185,6 +244,32 @@ impl Coordinator {
         Vec::new()
     }
 
+    /// Records the outcome and starts phase 2.
+    fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        let mut resolver =
+            Resolver::decided(self.id, self.participants.clone(), outcome.decision());
+        // Only a commit needs to be logged first. An abort is already logged as a no vote.
+        if outcome.is_committed() && self.ack_at == AckAt::DecisionLogged {
+            resolver = resolver.logging_first();
+        }
+
+        self.outcome = Some(Ok(outcome));
+        self.start_resolver(resolver.skipping(self.reach.unreached()), by_owner)
+    }
+
+    /// Determines the decision from the participants' statuses, and forces the missing votes.
+    fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        if !self.reach.unreached().is_empty() {
+            return self.abort_without_vote(by_owner);
+        }
+
+        // From now on a prepare is sent only to fetch the results of a commit, so no leader should
+        // refuse its timestamp.
+        self.start.should_check = false;
+        let resolver = Resolver::new(self.id, self.participants.clone(), OnMissingVote::ForceVote);
+        self.start_resolver(resolver, by_owner)
+    }
+
     /// Notes the shards' reasons for not voting, which decide what the caller is told in the end.
     fn note_refusals(&mut self, result: &RequestResult) {
         let RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) = result else {
@@ -202,17 +287,30 @@ impl Coordinator {
         }
     }
 
-    /// Notes which of `shards` a finished `Exec` or `Prepare` has certainly not reached, and why.
-    /// Returns the result, with a plain `Reply` in place of `OnlyReply`.
-    fn note_reach(&mut self, shards: &[ShardId], result: RequestResult) -> RequestResult {
-        match &result {
+    /// Notes what a finished `Exec` or `Prepare` shows about `shards`, even if its votes come too late.
+    /// Returns the result with a plain `Reply` in place of `OnlyReply`, since nothing else tells them apart.
+    fn note_result(&mut self, shards: &[ShardId], result: RequestResult) -> RequestResult {
+        self.note_abort_reason(shards, &result);
+        self.note_reach(shards, &result);
+        match result {
+            RequestResult::OnlyReply(reply) => RequestResult::Reply(reply),
+            result => result,
+        }
+    }
+
+    /// Keeps the cause of a failed request, for the caller of a transaction that then aborts.
+    fn note_abort_reason(&mut self, shards: &[ShardId], result: &RequestResult) {
+        match result {
             RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
             RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(*node),
             RequestResult::Unreachable => self.abort_reason = AbortReason::Unreachable(shards[0]),
             _ => {}
         }
+    }
 
-        match &result {
+    /// Notes which of `shards` the request has certainly not reached.
+    fn note_reach(&mut self, shards: &[ShardId], result: &RequestResult) {
+        match result {
             RequestResult::Unreachable
             | RequestResult::Busy
             | RequestResult::TooLarge
@@ -225,29 +323,12 @@ impl Coordinator {
             }
             RequestResult::OnlyReply(_) | RequestResult::Reply(_) | RequestResult::Timeout => {}
         }
-
-        match result {
-            RequestResult::OnlyReply(reply) => RequestResult::Reply(reply),
-            result => result,
-        }
-    }
-
-    /// Records the outcome and starts phase 2.
-    fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<Call> {
-        let mut resolver =
-            Resolver::decided(self.id, self.participants.clone(), outcome.decision());
-        // Only a commit needs to be logged first. An abort is already logged as a no vote.
-        if outcome.is_committed() && self.ack_at == AckAt::DecisionLogged {
-            resolver = resolver.logging_first();
-        }
-
-        self.outcome = Some(Ok(outcome));
-        self.start_resolver(resolver.skipping(self.reach.unreached()), by_owner)
     }
 
     /// Aborts a transaction that some shard has never got. No prepare is sent after this.
     fn abort_without_vote(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let requests = self.decide(Outcome::Aborted(self.abort_reason.clone()), by_owner);
+        // The shards still get the abort, but the caller must learn that it needs a new client id.
         if self.is_client_expired {
             self.outcome = Some(Err(ClientExpired { is_forgotten: false }));
         }
@@ -267,19 +348,6 @@ impl Coordinator {
         let without_vote = self.participants.iter().find(|shard| !self.votes.contains_key(shard));
         let silent = *without_vote.unwrap_or(&self.participants[0]);
         self.decide(Outcome::Aborted(AbortReason::Unreachable(silent)), by_owner)
-    }
-
-    /// Determines the decision from the participants' statuses, and forces the missing votes.
-    fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
-        if !self.reach.unreached().is_empty() {
-            return self.abort_without_vote(by_owner);
-        }
-
-        // From now on a prepare is sent only to fetch the results of a commit, so no leader should
-        // refuse its timestamp.
-        self.start.should_check = false;
-        let resolver = Resolver::new(self.id, self.participants.clone(), OnMissingVote::ForceVote);
-        self.start_resolver(resolver, by_owner)
     }
 
     /// Stops waiting for votes and resolves the transaction, which aborts unless every shard has
@@ -441,56 +509,6 @@ impl Coordinator {
             GlobalTxnStatus::Aborted => Some(Ok(Outcome::Aborted(self.abort_reason.clone()))),
             GlobalTxnStatus::Forgotten => Some(Err(ClientExpired { is_forgotten: true })),
             GlobalTxnStatus::Committed | GlobalTxnStatus::Undecided => None,
-        }
-    }
-
-    /// Sends the prepares, or a single `Exec` if one group serves all shards.
-    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
-        if by_owner(&self.participants).len() > 1 {
-            return self.prepare(&self.participants.clone(), by_owner);
-        }
-
-        let exec = Command::Exec {
-            leader_time: self.body.time_placeholder(),
-            id: self.id,
-            first_incomplete: self.id.seq,
-            body: self.body.clone(),
-            start: self.start,
-        };
-        self.reach.on_request(&self.participants);
-        let request = ShardRequest::Command(self.participants.clone(), exec);
-        vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
-    }
-
-    /// Handles the result of a request, and returns the next requests to send.
-    pub fn on_result(
-        &mut self,
-        request_id: CallId,
-        result: RequestResult,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<Call> {
-        match self.pending.take(request_id) {
-            Some(Purpose::Exec) => {
-                let result = self.note_reach(&self.participants.clone(), result);
-                if !self.is_voting() {
-                    return self.on_late_result(by_owner);
-                }
-                self.on_exec_result(result, by_owner)
-            }
-            Some(Purpose::Prepare(shards)) => {
-                let result = self.note_reach(&shards, result);
-                if !self.is_voting() {
-                    return self.on_late_result(by_owner);
-                }
-                self.note_refusals(&result);
-                self.on_prepare_result(shards, result, by_owner)
-            }
-            Some(Purpose::Resolve { generation, request_id })
-                if generation == self.resolver_generation =>
-            {
-                self.on_resolver_result(request_id, result, by_owner)
-            }
-            Some(Purpose::Resolve { .. }) | None => Vec::new(),
         }
     }
 
