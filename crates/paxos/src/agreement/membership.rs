@@ -109,8 +109,8 @@ impl Membership {
                 next.learners.remove(&node);
                 next.retired.insert(node);
             }
-            MembershipChange::Move { node, addr: ref address } => {
-                next.set_address(node, address)?
+            MembershipChange::Move { node, ref addr } => {
+                next.set_address(node, addr)?;
             }
         }
 

@@ -1,4 +1,19 @@
 //! Catch-up: a node fetches the chosen values that it has missed, one page at a time.
+//!
+//! A node that was down or has lost an `Accept` learns from its peers that they have committed more
+//! slots. It asks the leader for the values from its first missing slot on. A chosen value never
+//! changes, so any peer may answer, and the node tries the others in turn if the leader cannot help.
+//!
+//! The peer may have truncated its log. Here the node lacks the slots from 40 on:
+//!
+//! ```text
+//!   this node   0 ────── 40
+//!   the peer                    70 ────── 100
+//!                               floor     committed
+//! ```
+//!
+//! The peer's reply then has no values. In a replicated log, the node asks its application to
+//! download the peer's snapshot, and fetches the remaining slots afterwards.
 
 use protocol::{CallId, NodeId, PeerReply, Responder, Time};
 
@@ -128,7 +143,8 @@ impl Paxos {
             .unwrap_or(0);
         let to = peers[(preferred + self.catch_up.rotations) % peers.len()];
 
-        // Wait until the previous page is durable, or pages would pile up in memory.
+        // `fx.send` holds the fetch back until the previous page is durable. Otherwise pages could
+        // arrive faster than the disk takes them, and pile up in memory.
         let fetch = Fetch { from, failures: self.catch_up.failures };
         let call = fx.send(to, self.contacts.stamp(&self.membership, to, fetch).into());
         self.catch_up.in_flight = Some(PendingFetch { call, to });
@@ -146,18 +162,23 @@ impl Paxos {
         let floor = self.chosen_log.floor();
 
         // Below the floor, the peer needs a snapshot first. Values would only slow that download.
-        let from = if fetch.from < floor { Slot::END } else { fetch.from };
+        let chosen = if fetch.from < floor { Vec::new() } else { self.page_from(fetch.from) };
+
+        let snapshot = self.compaction.snapshot;
+        fx.reply_immediately(responder, FetchReply { chosen, committed, floor, snapshot });
+    }
+
+    /// Returns as many chosen values from the slot `from` on as fit on one page.
+    fn page_from(&self, from: Slot) -> Vec<(Slot, Value)> {
         let mut end =
             next_page(self.chosen_log.values_from(from), &self.config).unwrap_or(Slot::END);
         // In a log, values above a gap are of no use yet, and would outlive a forced membership.
         if self.config.mode == Mode::Append {
-            end = end.min(committed);
+            end = end.min(self.chosen_log.committed());
         }
 
         let page = self.chosen_log.values_from(from).take_while(|(slot, _)| *slot < end);
-        let chosen = page.map(|(slot, value)| (slot, value.clone())).collect();
-        let snapshot = self.compaction.snapshot;
-        fx.reply_immediately(responder, FetchReply { chosen, committed, floor, snapshot });
+        page.map(|(slot, value)| (slot, value.clone())).collect()
     }
 
     /// Learns a page of chosen values and schedules the next fetch.
@@ -176,7 +197,10 @@ impl Paxos {
         // The peer may have truncated slots that this node's log lacks. If the application's state
         // covers those slots, the node can do without their values.
         self.catch_up.skippable = self.catch_up.skippable.max(committed);
-        let has_skipped = self.chosen_log.committed() < floor && self.skip_applied(committed, fx);
+        let mut has_skipped = false;
+        if self.chosen_log.committed() < floor {
+            has_skipped = self.skip_applied(committed, fx);
+        }
 
         let is_new =
             |slot: Slot| slot >= self.next_needed() && self.chosen_log.value(slot).is_none();
@@ -215,12 +239,12 @@ impl Paxos {
             return None;
         }
 
-        match (self.first_missing(), self.catch_up.is_gap_noticed) {
-            (Some(_), true) => Some(self.catch_up.not_before),
-            // `is_gap_noticed` is out of date: tick now to update it.
-            (Some(_), false) | (None, true) => Some(Time::ZERO),
-            (None, false) => None,
+        let has_gap = self.first_missing().is_some();
+        if has_gap != self.catch_up.is_gap_noticed {
+            // A gap has opened or closed, and a tick must note that at once.
+            return Some(Time::ZERO);
         }
+        has_gap.then_some(self.catch_up.not_before)
     }
 
     /// Returns the peer that most likely has the missing values.
