@@ -1,8 +1,12 @@
-//! Runs jobs in the general form. Those of one user that wait for the same key share a transaction.
+//! Queues the commands that read keys before they write, so that those for one key share a transaction.
 //!
-//! Apart, all but one of them would conflict, and each would take a round of consensus. Together they
-//! run one after another, and commit at one moment. That is strictly serializable, because no job is
-//! answered before the commit, and each has arrived before the reads are made or validated.
+//! Suppose that ten connections of one user send `INCR k`. As ten [transactions](super::transaction), nine
+//! would conflict, and each would take a round of consensus. The queue of `k` instead reads the key once,
+//! runs the ten commands one after another, and commits once. That is strictly serializable, because each
+//! command has arrived before the reads are made or validated, and none is answered before the commit.
+//!
+//! A queue holds [jobs](Job), at most one of each connection. A job has [blocks](Block), each of which
+//! must be atomic, and a block has [steps](Step): commands and scripts.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,11 +37,12 @@ const MAX_QUEUE_KEYS: usize = 16;
 const MAX_SHARED_BLOCKS: usize = 256;
 /// The size of requests, and of replies, at which a transaction takes no more blocks, in bytes.
 const MAX_SHARED_BYTES: usize = 512 << 10;
-/// The running time at which it takes no more blocks, so that slow ones do not add up to a timeout.
+/// The running time at which a transaction takes no more blocks, so that slow blocks cause no timeout.
 const MAX_SHARED_DURATION: Duration = Duration::from_millis(50);
 /// The running time at which a block other than the first is undone and left to the next transaction.
 const DEFER_AFTER: Duration = Duration::from_millis(500);
-/// The size up to which a commit takes no permit, in bytes. All may be held by those who wait for its locks.
+/// The size up to which a commit takes no permit, in bytes. Other transactions may hold all permits while
+/// they wait for the locks that this commit releases.
 const SMALL_COMMIT_BYTES: usize = 16 << 10;
 
 /// A part of a [`Block`].
@@ -71,7 +76,8 @@ pub(super) enum Failure {
     Busy(#[from] Busy),
 }
 
-/// For each of a job's first blocks, and at least one, what `EXEC` would reply. The rest has not run.
+/// What `EXEC` would reply for each block of a job that has run. These are the job's first blocks, and
+/// there is at least one.
 type Outcomes = Vec<Result<Reply, Failure>>;
 
 /// A job in a queue, and the place where its connection waits for the outcomes.
@@ -158,20 +164,29 @@ struct Queue {
 
 #[derive(Default)]
 struct State {
-    /// At most one for each connection. They are weak, so that an evicted one frees its job.
+    /// At most one for each connection. The references are weak, so that an evicted connection frees its job.
     waiters: VecDeque<Weak<Waiter>>,
     /// The most blocks in the next transaction.
     max_blocks: usize,
     /// Whether the latest attempt has written. The next one then locks its keys, so that gateways
     /// take turns instead of conflicting.
     has_written: bool,
-    /// The number of blocks whose keys the latest attempt has read. It may have run fewer.
+    attempt: Attempt,
+}
+
+/// What the latest attempt at a transaction leaves for [`Queue::run_transaction`].
+///
+/// The store's client calls the attempts and commits them. It passes on only the replies, or an error of
+/// its own type, so everything else goes through this struct.
+#[derive(Default)]
+struct Attempt {
+    /// The number of blocks whose keys the attempt has read. It may have run fewer.
     chosen: usize,
-    /// The blocks of the latest attempt, in their order.
+    /// The attempt's blocks, in their order.
     members: Vec<Member>,
-    /// The permit that the latest attempt holds until its commit has ended.
+    /// The permit that the attempt holds until its commit has ended.
     permit: Option<Permit>,
-    /// Why the latest attempt has got no turn. The store's client cannot pass this error on.
+    /// Why the gateway has refused the attempt, if it has.
     busy: Option<Busy>,
 }
 
@@ -195,19 +210,17 @@ impl Queue {
         let result = self.client.run(|txn| self.attempt(txn)).await;
 
         let mut state = lock(&self.state);
-        let members = std::mem::take(&mut state.members);
-        let busy = state.busy.take();
-        state.permit = None;
+        let Attempt { chosen, members, permit, busy } = std::mem::take(&mut state.attempt);
+        drop(permit);
+        // After an error has made the transactions smaller, they grow again step by step.
         state.max_blocks = (2 * state.max_blocks).min(MAX_SHARED_BLOCKS);
 
         let mut outcomes: Outcomes = match result {
             Ok(replies) => replies.into_iter().map(Ok).collect(),
             // No block may fail for what another has done. So the jobs stay in the queue, and the
             // transactions get smaller until the block that causes the error runs alone.
-            Err(error)
-                if state.chosen > 1 && (is_refused_for_content(&error) || is_refusal(&error)) =>
-            {
-                state.max_blocks = state.chosen / 2;
+            Err(error) if chosen > 1 && (is_refused_for_content(&error) || is_refusal(&error)) => {
+                state.max_blocks = chosen / 2;
                 return;
             }
             Err(error) => {
@@ -238,8 +251,10 @@ impl Queue {
             Some(Err(Failure::Busy(busy))) => busy,
             None => Busy("large requests"),
         };
-        lock(&self.state).busy = Some(busy);
-        Err(Error::Contended) // Ends the transaction. Its jobs get `busy`.
+
+        // The error only ends the transaction. `run_transaction` gives the jobs `busy` in its place.
+        lock(&self.state).attempt.busy = Some(busy);
+        Err(Error::Contended)
     }
 
     /// Makes the first blocks of the queue, as many as may share a transaction, the members of the
@@ -260,11 +275,9 @@ impl Queue {
             }
         }
 
-        state.members = members;
-        state.chosen = state.members.len();
-        state.permit = None;
-        state.busy = None;
-        state.members.clone()
+        state.attempt =
+            Attempt { chosen: members.len(), members: members.clone(), permit: None, busy: None };
+        members
     }
 
     /// Reads the keys of `members`, executes their blocks, and hands the writes to `txn`.
@@ -307,6 +320,17 @@ impl Queue {
             execute(transaction, members, Some(Arc::clone(account))).await?
         };
 
+        self.prepare_commit(transaction, replies.len(), account).await?;
+        Ok(replies)
+    }
+
+    /// Hands the writes of the first `block_count` blocks to the store's transaction, if they may commit.
+    async fn prepare_commit(
+        &self,
+        transaction: Transaction,
+        block_count: usize,
+        account: &Arc<Account>,
+    ) -> Result<(), Failure> {
         // A script may have written keys that it has not declared.
         let written = transaction.keyspace.changes().map(|(key, _)| key);
         account.outages().check_writes(written).map_err(Error::from)?;
@@ -319,10 +343,11 @@ impl Queue {
 
         // The blocks that have not run are left to a later transaction.
         let mut state = lock(&self.state);
-        state.members.truncate(replies.len());
-        state.has_written = transaction.finish();
-        state.permit = commit_permit;
-        Ok(replies)
+        state.attempt.members.truncate(block_count);
+        state.attempt.permit = commit_permit;
+        state.has_written = transaction.keyspace.changes().next().is_some();
+        transaction.finish();
+        Ok(())
     }
 }
 
@@ -335,8 +360,11 @@ fn known_reads(members: &[Member]) -> Vec<Bytes> {
     steps(members).flat_map(Step::reads).collect()
 }
 
-/// Executes the first blocks, and returns their replies. A script blocks the thread. On the gateway's
-/// own thread, the work takes turns on the account `paced`.
+/// Executes the first blocks, and returns their replies.
+///
+/// A script blocks its thread, so blocks with a script run on a thread of their own. Other blocks run on
+/// the gateway's thread. There the work counts for the account `paced`, and pauses so that other
+/// connections get their turns.
 async fn execute(
     mut transaction: Transaction,
     members: Vec<Member>,
@@ -388,7 +416,8 @@ async fn execute(
     Ok((transaction, block_replies))
 }
 
-/// Returns whether a transaction was not applied, but a part of it might be.
+/// Returns whether a transaction was refused for what it contains. Nothing was applied, and a transaction
+/// with only some of its blocks might succeed.
 pub(super) fn is_refused_for_content(error: &Error) -> bool {
     use net::ClientError::{NoSpace, NoTime, ReplyTooLarge};
     matches!(

@@ -188,8 +188,8 @@ impl Transaction {
         self.keyspace.bytes() + self.read_bytes + self.reply_bytes
     }
 
-    /// Hands the writes to the store's transaction, which commits them. Returns whether there are any.
-    pub(super) fn finish(self) -> bool {
+    /// Hands the writes to the store's transaction, which commits them.
+    pub(super) fn finish(self) {
         for (key, Entry { value, expiry, change }) in self.keyspace.changes() {
             match value {
                 None => self.txn.delete(key.clone()),
@@ -201,6 +201,5 @@ impl Transaction {
                 self.txn.expire(key.clone(), *expiry);
             }
         }
-        self.keyspace.changes().next().is_some()
     }
 }
