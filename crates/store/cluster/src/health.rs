@@ -420,13 +420,13 @@ impl GroupStatus {
     }
 
     /// Returns why the replica of `node` is not ready. A ready one has caught up with a leader that has
-    /// replied, and votes, so the group survives the loss of another node. If `may_learn`, it may instead be the
-    /// only learner. With two learners, one is still to be promoted.
+    /// replied, and votes, so the group survives the loss of another node. If `may_stay_learner`, the replica may
+    /// instead be the only learner. With two learners, one is still to be promoted.
     #[must_use]
-    pub fn obstacle(&self, node: NodeId, may_learn: bool) -> Option<&'static str> {
+    pub fn obstacle(&self, node: NodeId, may_stay_learner: bool) -> Option<&'static str> {
         let has_final_role = |replica: &ReplicaStatus| {
             let Some(members) = &replica.consensus.membership else { return false };
-            members.is_voter(node) || (may_learn && members.learners.len() == 1)
+            members.is_voter(node) || (may_stay_learner && members.learners.len() == 1)
         };
         let has_leader = self.leader_status().is_some();
 

@@ -1,5 +1,8 @@
 //! Asks one node about itself, and judges whether it is healthy and ready.
 //!
+//! A *fault* calls for a restart, and makes a node unhealthy. An *obstacle* only keeps a node from being
+//! ready, for example while it waits for other nodes. Each fault is an obstacle too.
+//!
 //! A process is ready if [its client](client_obstacle) reaches some group, and [its replicas](Probe::obstacles)
 //! have caught up, reach their leaders and vote. Nothing in the cluster waits for readiness.
 
@@ -48,9 +51,9 @@ pub struct Probe {
     pub replicas: Vec<Replica>,
     /// Its copy of the registry, if it is a node of a cluster.
     pub registry: Option<Registry>,
-    /// Whether the planner keeps a node of this set a learner, because the set has an even size.
-    may_learn: bool,
-    /// Why the node does not serve yet, apart from the state of its replicas.
+    /// Whether the node's set has an even size. The planner then keeps one node of the set a learner.
+    may_stay_learner: bool,
+    /// The obstacles that concern the whole node, and not one of its replicas.
     waits: Vec<String>,
 }
 
@@ -76,7 +79,8 @@ impl Probe {
         let hello = Identity::client().hello(INFO_SERVICE);
         let info = match fetch_info(&**network, addr, &hello, CALL_TIMEOUT).await {
             Ok(info) => info,
-            // With an expired certificate the open connections still work. A restart would end them.
+            // An expired certificate is no fault: the node's open connections still work, and a restart
+            // would end them.
             Err(error) if error.is_denied() => {
                 return Ok(Self { waits: vec![error.to_string()], ..Self::default() });
             }
@@ -116,9 +120,11 @@ impl Probe {
                 self.add_group(network, addr, group);
             }
             let staying = registry.staying(gid).count();
-            self.may_learn = registry.nodes_of(gid).count() == staying && staying.is_multiple_of(2);
+            self.may_stay_learner =
+                registry.nodes_of(gid).count() == staying && staying.is_multiple_of(2);
         } else {
-            // The node's machine has lost a disk, and the group does not survive the loss of another.
+            // If a member of a set has this spare's address, that member has lost its disk, and the
+            // machine has come back as this node. Until the replacement, the group lacks a replica.
             let mut earlier = registry.sharing_address(self.id);
             if let Some(NodeId(id)) = earlier.find(|node| registry.set_of(*node).is_some()) {
                 self.waits.push(format!("it waits to replace node {id}"));
@@ -167,7 +173,7 @@ impl Probe {
         });
     }
 
-    /// Returns the faults that call for a restart. Waiting, for whatever reason, is none.
+    /// Returns the faults that call for a restart. A node that only waits for others has no fault.
     pub fn faults(&self) -> Vec<String> {
         let mut statuses = self.replicas.iter().filter_map(|replica| replica.status.as_ref());
         let is_stalled = statuses.any(|status| status.replica.is_disk_stalled);
@@ -176,7 +182,8 @@ impl Probe {
 
     /// Returns the reasons why the node is not ready.
     pub async fn obstacles(&self) -> Vec<String> {
-        let checks = self.replicas.iter().map(|replica| replica.obstacle(self.id, self.may_learn));
+        let checks =
+            self.replicas.iter().map(|replica| replica.obstacle(self.id, self.may_stay_learner));
         let of_replicas = join_all(checks).await;
 
         let mut obstacles = self.faults();
@@ -218,7 +225,10 @@ impl Replica {
         GroupStatus::of_replies(replies)
     }
 
-    /// Returns once the replica no longer follows `leader`. That tells one that hangs from a distant one.
+    /// Returns once the replica no longer follows `leader`.
+    ///
+    /// A replica soon gives up a leader that hangs, but keeps a distant one. So the probe waits for the
+    /// whole [`LEADER_TIMEOUT`] only if the leader's answer may still come.
     async fn wait_for_loss_of(&self, me: NodeId, leader: NodeId) {
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -229,8 +239,8 @@ impl Replica {
         }
     }
 
-    async fn obstacle(&self, me: NodeId, may_learn: bool) -> Option<String> {
-        let obstacle = self.with_leader(me).await.obstacle(me, may_learn)?;
+    async fn obstacle(&self, me: NodeId, may_stay_learner: bool) -> Option<String> {
+        let obstacle = self.with_leader(me).await.obstacle(me, may_stay_learner)?;
         Some(format!("group {}: {obstacle}", self.group))
     }
 }

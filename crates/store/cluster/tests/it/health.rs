@@ -93,7 +93,7 @@ fn group_is_judged_against_all_voters() {
 
 #[test]
 fn replica_is_ready_only_if_it_votes_under_a_leader_that_has_replied() {
-    for (letters, may_learn, obstacle) in [
+    for (letters, may_stay_learner, obstacle) in [
         ("uuu", false, None),
         ("uul", true, None),
         ("uull", true, Some("the replica does not vote yet")),
@@ -103,7 +103,7 @@ fn replica_is_ready_only_if_it_votes_under_a_leader_that_has_replied() {
         ("duu", false, Some("the replica reaches no leader")),
         ("uuh", false, Some("the disk hangs")),
     ] {
-        assert_eq!(group(0, letters).obstacle(NodeId(3), may_learn), obstacle, "{letters}");
+        assert_eq!(group(0, letters).obstacle(NodeId(3), may_stay_learner), obstacle, "{letters}");
     }
 }
 
