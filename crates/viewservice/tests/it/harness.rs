@@ -21,6 +21,22 @@ pub struct Harness {
     incarnations: BTreeMap<u16, Incarnation>,
 }
 
+/// A view as plain numbers. A server is its node id, and a vacant role is 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Summary {
+    pub view: u64,
+    pub primary: u16,
+    pub backup: u16,
+}
+
+impl Summary {
+    pub fn of(view: &View) -> Self {
+        let id_of =
+            |server: &Option<MemberAddr>| server.as_ref().map_or(0, |server| server.member.node.0);
+        Self { view: view.number.0, primary: id_of(&view.primary), backup: id_of(&view.backup) }
+    }
+}
+
 pub fn node(id: u16) -> NodeId {
     NodeId(id)
 }
@@ -155,7 +171,7 @@ impl Harness {
                 self.ping(*id, self.core().view().number.0);
             }
         }
-        let (_, primary, backup) = self.summary();
+        let Summary { primary, backup, .. } = self.summary();
         (primary, backup)
     }
 
@@ -182,11 +198,8 @@ impl Harness {
         }
     }
 
-    /// Returns `(view number, primary, backup)`, with 0 for a vacant role.
-    pub fn summary(&mut self) -> (u64, u16, u16) {
-        let view = self.get();
-        let id_of = |server: Option<MemberAddr>| server.map_or(0, |server| server.member.node.0);
-        (view.number.0, id_of(view.primary), id_of(view.backup))
+    pub fn summary(&mut self) -> Summary {
+        Summary::of(&self.get())
     }
 
     /// Sets up view 2 with primary n1 and backup n2, not yet acknowledged.
@@ -204,7 +217,7 @@ impl Harness {
         let mut harness = Self::unacknowledged_pair();
         harness.ping(1, 2);
         harness.ping(2, 2);
-        assert_eq!(harness.summary(), (2, 1, 2));
+        assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
         harness
     }
 }

@@ -2,16 +2,15 @@
 //!
 //! `ping(server, view)` reports the backup as initialized, so the primary's ping *acknowledges* the
 //! view and allows a failover; `ping_uninitialized(server, view)` pings without that.
-//! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. `summary()` is
-//! `(view, primary, backup)`, with 0 for none. `Harness::pair()` starts at `(2, 1, 2)`,
-//! acknowledged.
+//! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. In a `Summary`, 0
+//! stands for no server. `Harness::pair()` starts in the acknowledged view 2, with primary 1 and backup 2.
 
 use protocol::{Lsn, Time};
 use viewservice::{
     Incarnation, Ping, Record, RequestError, ViewNum, ViewRole, ViewService, ViewState,
 };
 
-use crate::harness::Harness;
+use crate::harness::{Harness, Summary};
 
 #[test]
 fn replay_of_the_log_gives_the_state_before_the_restart() {
@@ -90,7 +89,7 @@ fn primary_restarted_with_disk_resumes_if_view_is_unacknowledged() {
     // The view is unacknowledged, so no other server could take over.
     let mut harness = Harness::unacknowledged_pair();
     harness.ping(2, 2);
-    assert_eq!(harness.summary(), (2, 1, 2));
+    assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
     let view = harness.restart_with_disk(1);
     assert_eq!((view.number, view.role(harness.member(1))), (ViewNum(3), ViewRole::Primary));
     let role = view.role(harness.member(2));
@@ -115,7 +114,7 @@ fn restarted_primary_yields_only_to_live_initialized_backup() {
                 harness.ping(2, 2);
             }
         }
-        let (_, primary, _) = harness.summary();
+        let primary = harness.summary().primary;
         assert_eq!(primary, expected, "the primary");
     }
 }
@@ -176,14 +175,14 @@ fn backup_restarted_with_disk_takes_over() {
     let inherited = harness.member(2).incarnation;
     assert_eq!(harness.restart_with_disk(2).number, ViewNum(2), "the primary has not timed out");
     keep_pinging(&mut harness, inherited);
-    assert_eq!(harness.summary(), (3, 2, 0));
+    assert_eq!(harness.summary(), Summary { view: 3, primary: 2, backup: 0 });
     // No takeover from an unacknowledged view.
     let mut harness = Harness::unacknowledged_pair();
     harness.ping_uninitialized(1, 2);
     let inherited = harness.member(2).incarnation;
     harness.restart_with_disk(2);
     keep_pinging(&mut harness, inherited);
-    assert_eq!(harness.summary(), (2, 1, 2));
+    assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
 }
 
 #[test]
@@ -202,7 +201,7 @@ fn service_restart_preserves_view_state() {
         harness.run_intervals(6, &[(1, 2)]);
         harness.ping(2, 2);
         harness.run_intervals(1, &[(1, 2), (2, 2)]);
-        assert_eq!(harness.summary(), (2, 1, 2));
+        assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
         assert_eq!(
             harness.try_join(1),
             Err(RequestError::NodeIdInUse),
@@ -213,7 +212,7 @@ fn service_restart_preserves_view_state() {
     // A member that never reconnects still times out.
     harness.restart_service();
     harness.run_intervals(16, &[(2, 2)]);
-    assert_eq!(harness.summary(), (3, 2, 0));
+    assert_eq!(harness.summary(), Summary { view: 3, primary: 2, backup: 0 });
 }
 
 #[test]
@@ -225,7 +224,7 @@ fn paused_service_suspects_no_server() {
         harness.ping(1, 2);
         harness.advance_ms(50);
         harness.ping(2, 2);
-        assert_eq!(harness.summary(), (2, 1, 2), "{pause} ms");
+        assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 }, "{pause} ms");
     }
 }
 

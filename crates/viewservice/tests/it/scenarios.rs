@@ -3,32 +3,39 @@
 //!
 //! `ping(server, view)` reports the backup as initialized, so the primary's ping *acknowledges* the
 //! view and allows a failover; `ping_uninitialized(server, view)` pings without that.
-//! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. `summary()` is
-//! `(view, primary, backup)`, with 0 for none. `Harness::pair()` starts at `(2, 1, 2)`,
-//! acknowledged.
+//! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. In a `Summary`, 0
+//! stands for no server. `Harness::pair()` starts in the acknowledged view 2, with primary 1 and backup 2.
 
 use protocol::Time;
 use simulator::assert_choice;
 use viewservice::{BACKUP_COOLDOWN, Outage, Ping, ViewNum, ViewRole};
 
-use crate::harness::Harness;
+use crate::harness::{Harness, Summary};
 
 #[test]
 fn no_primary_before_first_ping() {
     let mut harness = Harness::new();
-    assert_eq!(harness.summary(), (0, 0, 0));
+    assert_eq!(harness.summary(), Summary { view: 0, primary: 0, backup: 0 });
     harness.advance_ms(10_000);
-    assert_eq!(harness.summary(), (0, 0, 0), "reading the view registers no server");
+    assert_eq!(
+        harness.summary(),
+        Summary { view: 0, primary: 0, backup: 0 },
+        "reading the view registers no server"
+    );
     assert_eq!(harness.status().outage, Some(Outage::NoServers));
     harness.try_join(1).expect("join");
-    assert_eq!(harness.summary(), (0, 0, 0), "a join registers no server");
+    assert_eq!(
+        harness.summary(),
+        Summary { view: 0, primary: 0, backup: 0 },
+        "a join registers no server"
+    );
 }
 
 #[test]
 fn first_server_to_ping_becomes_primary() {
     let mut harness = Harness::new();
     harness.start_empty(1);
-    assert_eq!(harness.summary(), (1, 1, 0));
+    assert_eq!(harness.summary(), Summary { view: 1, primary: 1, backup: 0 });
 }
 
 #[test]
@@ -38,7 +45,7 @@ fn acknowledged_view_gets_backup() {
     harness.ping(1, 1);
     harness.start_empty(2);
     harness.run_intervals(1, &[(1, 1)]);
-    assert_eq!(harness.summary(), (2, 1, 2));
+    assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
 }
 
 #[test]
@@ -50,7 +57,11 @@ fn backup_is_appointed_once_primary_adopts_view() {
         harness.advance_ms(100);
         harness.ping_uninitialized(1, 0);
         harness.ping_uninitialized(2, 0);
-        assert_eq!(harness.summary(), (1, 1, 0), "the primary does not know view 1 yet");
+        assert_eq!(
+            harness.summary(),
+            Summary { view: 1, primary: 1, backup: 0 },
+            "the primary does not know view 1 yet"
+        );
     }
     let view = harness.ping(1, 1);
     assert_eq!((view.number.0, view.role(harness.member(2))), (2, ViewRole::Backup));
@@ -67,8 +78,10 @@ fn failover_millis(offset_ms: u64) -> u64 {
         harness.ping(2, 2);
         let elapsed = harness.now.since(last_ping).as_millis() as u64;
         match harness.summary() {
-            (2, 1, 2) => assert!(elapsed <= 600, "no failover after {elapsed} ms"),
-            (3, 2, 0) => return elapsed,
+            Summary { view: 2, primary: 1, backup: 2 } => {
+                assert!(elapsed <= 600, "no failover after {elapsed} ms");
+            }
+            Summary { view: 3, primary: 2, backup: 0 } => return elapsed,
             other => panic!("{other:?}"),
         }
         harness.advance_ms(100);
@@ -89,7 +102,7 @@ fn old_primary_rejoins_as_backup() {
     for keeps_incarnation in [false, true] {
         let mut harness = Harness::pair();
         harness.run_intervals(6, &[(2, 2)]);
-        assert_eq!(harness.summary(), (3, 2, 0));
+        assert_eq!(harness.summary(), Summary { view: 3, primary: 2, backup: 0 });
         harness.ping(2, 3);
         if keeps_incarnation {
             let view = harness.ping(1, 2);
@@ -98,7 +111,11 @@ fn old_primary_rejoins_as_backup() {
             harness.start_empty(1);
         }
         harness.run_intervals(1, &[(2, 3)]);
-        assert_eq!(harness.summary(), (4, 2, 1), "keeps incarnation: {keeps_incarnation}");
+        assert_eq!(
+            harness.summary(),
+            Summary { view: 4, primary: 2, backup: 1 },
+            "keeps incarnation: {keeps_incarnation}"
+        );
     }
 }
 
@@ -107,7 +124,10 @@ fn promoted_backup_gets_an_idle_server_as_its_backup() {
     let mut harness = Harness::pair();
     harness.start_empty(3);
     harness.run_intervals(6, &[(3, 0), (2, 2)]);
-    assert_choice(harness.summary() == (3, 2, 3), "a failover appoints a backup in the same view");
+    assert_choice(
+        harness.summary() == Summary { view: 3, primary: 2, backup: 3 },
+        "a failover appoints a backup in the same view",
+    );
     assert_eq!(harness.settle(&[3, 2]), (2, 3));
 }
 
@@ -136,11 +156,14 @@ fn backup_restart_causes_view_change() {
 fn silent_backup_is_dropped_or_replaced() {
     let mut harness = Harness::pair();
     harness.run_intervals(6, &[(1, 2)]);
-    assert_eq!(harness.summary(), (3, 1, 0));
+    assert_eq!(harness.summary(), Summary { view: 3, primary: 1, backup: 0 });
     let mut harness = Harness::pair();
     harness.start_empty(3);
     harness.run_intervals(6, &[(3, 0), (1, 2)]);
-    assert_choice(harness.summary() == (3, 1, 3), "a backup is replaced in one view change");
+    assert_choice(
+        harness.summary() == Summary { view: 3, primary: 1, backup: 3 },
+        "a backup is replaced in one view change",
+    );
     assert_eq!(harness.settle(&[3, 1]), (1, 3));
 }
 
@@ -151,15 +174,22 @@ fn backup_of_unacknowledged_view_is_not_promoted() {
     harness.ping_uninitialized(1, 2);
     for _ in 0..15 {
         harness.run_intervals(1, &[(2, 2)]);
-        assert_eq!(harness.summary(), (2, 1, 2));
+        assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
     }
     let outage = harness.status().outage;
     assert!(matches!(outage, Some(Outage::Unacknowledged { .. })), "{outage:?}");
     // The primary acknowledges late, then crashes.
     harness.ping(1, 2);
-    assert_eq!((harness.summary(), harness.status().outage), ((2, 1, 2), None));
+    assert_eq!(
+        (harness.summary(), harness.status().outage),
+        (Summary { view: 2, primary: 1, backup: 2 }, None)
+    );
     harness.run_intervals(6, &[(2, 2)]);
-    assert_eq!(harness.summary(), (3, 2, 0), "now the backup is promoted");
+    assert_eq!(
+        harness.summary(),
+        Summary { view: 3, primary: 2, backup: 0 },
+        "now the backup is promoted"
+    );
 }
 
 /// The late ping says that the backup of an earlier view was initialized, which was another one or
@@ -191,7 +221,7 @@ fn backup_changes_only_on_a_ping_of_the_primary() {
     harness.start_empty(3);
     harness.start_empty(2);
     harness.ping(3, 2);
-    assert_eq!(harness.summary(), (2, 1, 2));
+    assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
 }
 
 #[test]
@@ -202,9 +232,9 @@ fn idle_server_never_becomes_primary() {
         let mut harness = Harness::pair();
         let before = if promoted {
             harness.run_intervals(6, &[(2, 2)]);
-            (3, 2, 0)
+            Summary { view: 3, primary: 2, backup: 0 }
         } else {
-            (2, 1, 2)
+            Summary { view: 2, primary: 1, backup: 2 }
         };
         assert_eq!(harness.summary(), before);
 
@@ -233,7 +263,11 @@ fn dead_server_is_not_appointed_backup() {
     harness.start_empty(3);
     harness.run_intervals(3, &[(1, 2), (2, 2)]);
     harness.run_intervals(6, &[(1, 2)]);
-    assert_eq!(harness.summary(), (3, 1, 0), "both n2 and n3 are dead");
+    assert_eq!(
+        harness.summary(),
+        Summary { view: 3, primary: 1, backup: 0 },
+        "both n2 and n3 are dead"
+    );
 }
 
 #[test]
@@ -246,13 +280,13 @@ fn redundant_pings_cause_no_view_change() {
         harness.run_intervals(1, &[(1, 2), (2, 2), (3, 0)]);
         harness.ping_uninitialized(2, round % 3);
         harness.ping(3, round % 3);
-        assert_eq!(harness.summary(), (2, 1, 2));
+        assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
     }
 
     // No server pings for ten seconds, then all resume.
     harness.advance_ms(10_000);
     harness.run_intervals(5, &[(1, 2), (2, 2), (3, 0)]);
-    assert_eq!(harness.summary(), (2, 1, 2));
+    assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
 
     // A primary without a backup reports its backup lost.
     let mut alone = Harness::new();
@@ -260,7 +294,7 @@ fn redundant_pings_cause_no_view_change() {
     alone.run_intervals(100, &[(1, 1)]);
     let lost = Ping { is_backup_lost: true, is_backup_initialized: true, ..alone.make_ping(1, 1) };
     alone.try_ping(lost).expect("ping");
-    assert_eq!(alone.summary(), (1, 1, 0));
+    assert_eq!(alone.summary(), Summary { view: 1, primary: 1, backup: 0 });
     assert!(alone.now > Time::ZERO);
 }
 
@@ -272,9 +306,17 @@ fn lost_backup_is_not_reappointed_during_cooldown() {
     assert_eq!((view.number, view.backup), (ViewNum(3), None));
     let cooldown = (BACKUP_COOLDOWN.as_millis() / 100) as u32;
     harness.run_intervals(cooldown - 1, &[(2, 2), (1, 3)]);
-    assert_eq!(harness.summary(), (3, 1, 0), "n2 is alive but in its cooldown");
+    assert_eq!(
+        harness.summary(),
+        Summary { view: 3, primary: 1, backup: 0 },
+        "n2 is alive but in its cooldown"
+    );
     harness.run_intervals(2, &[(2, 2), (1, 3)]);
-    assert_eq!(harness.summary(), (4, 1, 2), "the cooldown has ended");
+    assert_eq!(
+        harness.summary(),
+        Summary { view: 4, primary: 1, backup: 2 },
+        "the cooldown has ended"
+    );
     // Another server can be appointed immediately.
     harness.start_empty(3);
     let lost = Ping { is_backup_lost: true, ..harness.make_ping(1, 4) };

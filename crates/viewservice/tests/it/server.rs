@@ -12,6 +12,8 @@ use viewservice::{
 };
 use wal::SimDisk;
 
+use crate::harness::Summary;
+
 /// Generous, to allow for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -117,16 +119,9 @@ async fn ping_until(
     }
 }
 
-/// Returns whether the current view is acknowledged and is `(view number, primary, backup)`, with
-/// 0 for a vacant role.
-fn is_acknowledged(status: &Status, (number, primary, backup): (u64, u16, u16)) -> bool {
-    let view = &status.view;
-    let node =
-        |server: &Option<MemberAddr>| server.as_ref().map_or(0, |server| server.member.node.0);
-    status.is_acknowledged
-        && view.number.0 == number
-        && node(&view.primary) == primary
-        && node(&view.backup) == backup
+/// Returns whether the current view is `expected`, and is acknowledged.
+fn is_acknowledged(status: &Status, expected: Summary) -> bool {
+    status.is_acknowledged && Summary::of(&status.view) == expected
 }
 
 #[tokio::test]
@@ -142,7 +137,7 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     let mut first = TestServer::new(&network, &addr, 1);
     let mut second = TestServer::new(&network, &addr, 2);
     let view = ping_until(&client, &mut [&mut first, &mut second], |status| {
-        is_acknowledged(status, (2, 1, 2))
+        is_acknowledged(status, Summary { view: 2, primary: 1, backup: 2 })
     })
     .await;
     assert_eq!(accepted(), 3, "one connection each for the client and two servers");
@@ -185,7 +180,7 @@ async fn form_pair(network: &Arc<dyn Network>, addr: &Addr) -> Pair {
     let mut first = TestServer::new(network, addr, 1);
     let mut second = TestServer::new(network, addr, 2);
     ping_until(&client, &mut [&mut first, &mut second], |status| {
-        is_acknowledged(status, (2, 1, 2))
+        is_acknowledged(status, Summary { view: 2, primary: 1, backup: 2 })
     })
     .await;
     Pair { client, first, second }
@@ -252,7 +247,10 @@ async fn service_outage_causes_no_view_change() {
     }
 
     // A real failure is still detected.
-    ping_until(&client, &mut [&mut second], |status| is_acknowledged(status, (3, 2, 0))).await;
+    ping_until(&client, &mut [&mut second], |status| {
+        is_acknowledged(status, Summary { view: 3, primary: 2, backup: 0 })
+    })
+    .await;
     assert!(first.errors.is_empty() && second.errors.is_empty());
     service.shutdown().await.expect("shutdown");
 }
