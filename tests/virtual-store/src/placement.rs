@@ -31,7 +31,7 @@ impl Placement {
     /// Draws the placement of a store that has `nodes` machines if it has three replicas.
     pub fn draw(rng: &mut Rng, nodes: usize, replicas: usize) -> Self {
         let nodes = match replicas {
-            5 => [3, 4, 5, 5, 6, 6, 6, 10][rng.below(8) as usize],
+            5 => rng.pick(&[3, 4, 5, 5, 6, 6, 6, 10]),
             _ => nodes,
         };
 
@@ -40,7 +40,7 @@ impl Placement {
             .map(|index| match kind {
                 0 => "",
                 1 => ZONES[index % 3],
-                _ => ["a", "a", "b", "b", "c", "d", ""][rng.below(7) as usize],
+                _ => rng.pick(&["a", "a", "b", "b", "c", "d", ""]),
             })
             .collect();
         first_zones.sort_by_cached_key(|_| rng.next_u64());

@@ -109,7 +109,7 @@ async fn found_store(first: Act, mut rng: Rng) -> World {
     let nodes = match first {
         Act::Remove | Act::CutLinks | Act::MountLate | Act::LoseMajority => 6,
         Act::MoveAddresses => 4,
-        _ => [3, 3, 4, 4, 6, 7][rng.below(6) as usize],
+        _ => rng.pick(&[3, 3, 4, 4, 6, 7]),
     };
     // With five replicas there is mostly one set, and it would survive a disk that is replaced too
     // early.

@@ -72,7 +72,7 @@ impl World {
     }
 
     pub fn pick<T: Clone>(&self, items: &[T]) -> T {
-        items[self.rng().below(items.len() as u64) as usize].clone()
+        self.rng().pick(items)
     }
 
     /// Returns between `least` and `most` of the `machines`, in a random order.

@@ -43,6 +43,15 @@ impl Rng {
         low + self.below(high.saturating_sub(low))
     }
 
+    /// Returns one of `items`, each with the same probability.
+    ///
+    /// # Panics
+    ///
+    /// If `items` is empty.
+    pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len() as u64) as usize].clone()
+    }
+
     /// Returns true with probability `per_mille / 1000`.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille

@@ -48,7 +48,7 @@ fn corrupt_snapshot_never_panics() {
         let entries: Vec<_> = (0..30).map(|_| LogEntry::Client(run.random_command())).collect();
         for offset in 0..snapshot.len() {
             let mut corrupt = snapshot.clone();
-            corrupt[offset] ^= run.pick(&[1, 2, 3]);
+            corrupt[offset] ^= run.rng.pick(&[1, 2, 3]);
             let Some(mut machine) =
                 paxosrsm::state_machine::restore::<LockStateMachine>(&corrupt.into())
             else {
@@ -105,10 +105,6 @@ impl Run {
             }
         }
         run
-    }
-
-    fn pick<T: Clone>(&mut self, items: &[T]) -> T {
-        items[self.rng.below(items.len() as u64) as usize].clone()
     }
 
     fn apply(&mut self, command: Command) {
@@ -247,7 +243,7 @@ impl Run {
     /// Advances the clock. Asserts that exactly the due timers fire and that searches leave no
     /// deadlock.
     fn advance(&mut self) {
-        let elapsed = Duration::from_millis(self.pick(&[0, 1, 5, 20, 25, 60, 200]));
+        let elapsed = Duration::from_millis(self.rng.pick(&[0, 1, 5, 20, 25, 60, 200]));
         self.model.now = self.model.now.plus(elapsed);
         event!("the clock advances to {}", self.model.now);
         let fired = self.timers.fire(self.machine.state(), self.model.now);
@@ -353,7 +349,7 @@ impl Run {
         for (&locker, modeled) in &self.model.lockers {
             lockers.extend(vec![locker; if modeled.reply == Reply::Waiting { 2 } else { 6 }]);
         }
-        self.pick(&lockers)
+        self.rng.pick(&lockers)
     }
 
     fn random_command(&mut self) -> Command {
@@ -367,13 +363,13 @@ impl Run {
         match self.rng.below(100) {
             0..54 => self.random_acquire(request_id),
             54..70 => {
-                let name = self.pick(&NAMES).into();
+                let name = self.rng.pick(&NAMES).into();
                 let held = self
                     .model
                     .lockers
                     .get(&locker)
                     .and_then(|modeled| modeled.held.get(&name)?.token);
-                let token = self.pick(&[None, held, held, Some(Token(1))]);
+                let token = self.rng.pick(&[None, held, held, Some(Token(1))]);
                 Command::Release(Release { request_id, name, token })
             }
             70..80 if !self.in_flight.is_empty() => {
@@ -401,13 +397,16 @@ impl Run {
 
     fn new_locker(&mut self) -> Command {
         let options = LockerOptions {
-            discipline: self.pick(&[Discipline::Unrestricted, Discipline::TwoPhase]),
-            lease: self.pick(&[None, Some(50), Some(300), Some(5_000)]).map(Duration::from_millis),
-            lock_delay: Duration::from_millis(self.pick(&[0, 0, 30])),
+            discipline: self.rng.pick(&[Discipline::Unrestricted, Discipline::TwoPhase]),
+            lease: self
+                .rng
+                .pick(&[None, Some(50), Some(300), Some(5_000)])
+                .map(Duration::from_millis),
+            lock_delay: Duration::from_millis(self.rng.pick(&[0, 0, 30])),
         };
         let locker = Locker { client: 0, nonce: 0, number: self.counter };
         let start_ts = StartTimestamp(self.rng.below(30));
-        self.pick(&[
+        self.rng.pick(&[
             Command::Open { options, nonce: 0 },
             Command::Register { locker, start_ts, options },
         ])
@@ -416,9 +415,10 @@ impl Run {
     fn random_acquire(&mut self, request_id: LockRequestId) -> Command {
         let mut names = NAMES.to_vec();
         let mut specs = Vec::new();
-        for _ in 0..self.pick(&[1, 1, 1, 1, 2, 2, 3]) {
+        for _ in 0..self.rng.pick(&[1, 1, 1, 1, 2, 2, 3]) {
             let name = names.remove(self.rng.below(names.len() as u64) as usize);
-            specs.push(LockSpec::new(name, self.pick(&[LockMode::S, LockMode::S, LockMode::X])));
+            specs
+                .push(LockSpec::new(name, self.rng.pick(&[LockMode::S, LockMode::S, LockMode::X])));
         }
         let wait = WaitPolicy::Timeout(Duration::from_millis(self.rng.below(400)));
         let wait_policy = if self.rng.chance(150) { WaitPolicy::NoWait } else { wait };

@@ -9,7 +9,7 @@ use super::{
     history::History,
     operator::{Operator, index},
     replica::{Input, Replica},
-    world::{FaultRates, Schedule, Step, World, pick},
+    world::{FaultRates, Schedule, Step, World},
 };
 use crate::{Config, Message, Tuning, core::invariants::InvariantChecker};
 
@@ -56,16 +56,16 @@ pub(super) fn run(
     let mut world = World {
         now: Time::ZERO,
         rates: FaultRates {
-            loss: pick(&mut rng, &[0, 0, 10, 100]),
-            duplication: pick(&mut rng, &[0, 30, 300]),
-            long_delay: pick(&mut rng, &[0, 10, 100]),
-            true_report: pick(&mut rng, &[0, 1000, 1000]),
-            false_report: pick(&mut rng, &[0, 5, 50]),
-            disk_stall: pick(&mut rng, &[0, 5]),
-            crash: pick(&mut rng, &[0, 1, 3]),
-            crash_at_change: if has_operator { pick(&mut rng, &[0, 70, 150]) } else { 0 },
+            loss: rng.pick(&[0, 0, 10, 100]),
+            duplication: rng.pick(&[0, 30, 300]),
+            long_delay: rng.pick(&[0, 10, 100]),
+            true_report: rng.pick(&[0, 1000, 1000]),
+            false_report: rng.pick(&[0, 5, 50]),
+            disk_stall: rng.pick(&[0, 5]),
+            crash: rng.pick(&[0, 1, 3]),
+            crash_at_change: if has_operator { rng.pick(&[0, 70, 150]) } else { 0 },
         },
-        latency_millis: pick(&mut rng, &[1, 3, 15]),
+        latency_millis: rng.pick(&[1, 3, 15]),
         rng,
         history: History::default(),
         checker: InvariantChecker::default(),
@@ -117,7 +117,7 @@ pub(super) fn run(
 
 /// Returns the configuration of each member. Small limits make rare paths common.
 fn random_configs(seed: u64, rng: &mut Rng) -> Vec<Config> {
-    let members = (1..=pick(rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5])).map(NodeId);
+    let members = (1..=rng.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5])).map(NodeId);
     let mut config = Config::new(NodeId(1), members.clone())
         .with_addresses(members.clone().map(|node| (node, node)));
     if rng.chance(500) {
@@ -125,19 +125,19 @@ fn random_configs(seed: u64, rng: &mut Rng) -> Vec<Config> {
         config.tuning.election_timeout /= 4;
         config.tuning.probe_timeout /= 3;
     }
-    config.request_timeout = Duration::from_millis(pick(rng, &[100, 1000, 5000]));
-    config.compact_after = pick(rng, &[200, 2000, config.compact_after]);
-    config.tuning.max_batch_commands = pick(rng, &[2, config.tuning.max_batch_commands]);
-    config.tuning.max_queue_commands = pick(rng, &[8, config.tuning.max_queue_commands]);
-    config.tuning.max_page_bytes = pick(rng, &[100, config.tuning.max_page_bytes]);
+    config.request_timeout = Duration::from_millis(rng.pick(&[100, 1000, 5000]));
+    config.compact_after = rng.pick(&[200, 2000, config.compact_after]);
+    config.tuning.max_batch_commands = rng.pick(&[2, config.tuning.max_batch_commands]);
+    config.tuning.max_queue_commands = rng.pick(&[8, config.tuning.max_queue_commands]);
+    config.tuning.max_page_bytes = rng.pick(&[100, config.tuning.max_page_bytes]);
     config.can_found_with_majority = seed % 7 == 6;
 
     // The members may differ in the remaining options.
-    let lease_per_mille = pick(rng, &[0, 700, 1000]);
+    let lease_per_mille = rng.pick(&[0, 700, 1000]);
     let member = |me| Config {
         me,
         can_lead: me != NodeId(2) || seed % 5 != 4,
-        tuning: Tuning { trailing_slots: pick(rng, &[0, 0, 3, 50]), ..config.tuning },
+        tuning: Tuning { trailing_slots: rng.pick(&[0, 0, 3, 50]), ..config.tuning },
         leader_lease: rng.chance(lease_per_mille),
         ..config.clone()
     };
@@ -253,7 +253,7 @@ impl Cluster<'_> {
             running.iter().copied().filter(|i| self.replicas[*i].is_leader()).collect();
         let rng = &mut self.world.rng;
         let is_leader = !leaders.is_empty() && rng.chance(leader_per_mille);
-        pick(rng, if is_leader { &leaders } else { &running })
+        rng.pick(if is_leader { &leaders } else { &running })
     }
 
     /// Sends a few commands and reads to one node.
@@ -322,7 +322,7 @@ impl Cluster<'_> {
             5 | 6 => self.replicas[target].pause_until(world.within(1500), world),
             7..=9 => {
                 // Either the node alone, or the node and the peer, are cut off from the others.
-                let side = [node, pick(&mut world.rng, &[node, peer])];
+                let side = [node, world.rng.pick(&[node, peer])];
                 let others = self.replicas.iter().map(Replica::id).filter(|id| !side.contains(id));
                 world.cut_links.clear();
                 for far in others {
@@ -332,7 +332,7 @@ impl Cluster<'_> {
                 }
             }
             10 => {
-                let one_way = pick(&mut world.rng, &[(node, peer), (peer, node)]);
+                let one_way = world.rng.pick(&[(node, peer), (peer, node)]);
                 world.cut_links.insert(one_way);
             }
             11 | 12 => self.replicas[target].push(world.now, Input::TransferLeadership(peer)),

@@ -7,7 +7,7 @@ use protocol::{NodeId, Time};
 
 use super::{
     replica::{Input, Replica},
-    world::{World, pick},
+    world::World,
 };
 use crate::{
     Config, Membership, MembershipChange, Status,
@@ -55,7 +55,7 @@ impl Operator {
 
         let voters: Vec<_> = membership.voters.keys().copied().collect();
         let leader = voters.iter().copied().find(|voter| replicas[index(*voter)].is_leader());
-        let random_voter = pick(&mut world.rng, &voters);
+        let random_voter = world.rng.pick(&voters);
         let old = match leader {
             Some(leader) if world.rng.chance(200) => leader,
             _ => random_voter,

@@ -15,7 +15,7 @@ use protocol::{NodeId, Rng, Time};
 use super::{
     State,
     history::ProposalId,
-    world::{Schedule, Step, World, pick},
+    world::{Schedule, Step, World},
 };
 use crate::{
     Config, Error, Event, MembershipChange, Message, RequestError, SnapshotChunk, Status, Storage,
@@ -251,7 +251,7 @@ impl Replica {
             }
         }
 
-        let downtime_millis = pick(&mut world.rng, &[1, 30, 600]);
+        let downtime_millis = world.rng.pick(&[1, 30, 600]);
         self.resume_at = world.within(downtime_millis);
     }
 
@@ -385,7 +385,7 @@ impl Process {
             node,
             inbox: Schedule::new(),
             started_at: world.now,
-            clock_rate: 100 + pick(&mut world.rng, &[0, MAX_CLOCK_DRIFT_PERCENT.into()]),
+            clock_rate: 100 + world.rng.pick(&[0, MAX_CLOCK_DRIFT_PERCENT.into()]),
             deadline: world.now,
             turn_start: None,
             job: None,
@@ -586,7 +586,7 @@ impl Process {
             Event::StateMissing => {}
             Event::CompactionDue => self.now_or_later(Input::Compact, world),
             Event::SnapshotRequested { by } => {
-                let index = pick(&mut world.rng, &[disk.saved_index, applied]);
+                let index = world.rng.pick(&[disk.saved_index, applied]);
                 self.now_or_later(Input::SendSnapshot { to: by, index }, world);
             }
             Event::SnapshotChunk(chunk) => self.on_chunk(&chunk, world),
@@ -667,7 +667,7 @@ fn snapshot_bytes(index: u64) -> Vec<u8> {
     let mut rng = Rng::new(index);
     // The pattern has an odd length, so that consecutive chunks differ.
     let pattern = &rng.next_u64().to_le_bytes()[..7];
-    pattern.repeat(pick(&mut rng, &[0, 10, 100, 1000, LARGE_SNAPSHOT_BYTES]) / pattern.len())
+    pattern.repeat(rng.pick(&[0, 10, 100, 1000, LARGE_SNAPSHOT_BYTES]) / pattern.len())
 }
 
 /// A source of a snapshot whose data is sometimes not ready.

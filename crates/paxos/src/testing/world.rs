@@ -130,7 +130,3 @@ impl World<'_> {
         }
     }
 }
-
-pub(super) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
-    choices[rng.below(choices.len() as u64) as usize]
-}

@@ -69,7 +69,7 @@ fn deaf_leader_loses_its_lease() {
 /// Sometimes injects a fault that is aimed at the lease of `leader`, or starts a transfer.
 fn disturb(world: &mut World<SimCluster>, rng: &mut Rng, leader: NodeId) {
     let peers: Vec<_> = world.system.nodes.iter().copied().filter(|node| *node != leader).collect();
-    let peer = peers[rng.below(peers.len() as u64) as usize];
+    let peer = rng.pick(&peers);
 
     match rng.below(120) {
         0 => world.inject(&Fault::Pause(leader, Duration::from_millis(rng.range(50, 800)))),

@@ -173,7 +173,7 @@ fn plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
         let (left, right) = nodes.iter().partition(|_| rng.chance(500));
         plan.faults.push((at, Fault::Partition(vec![left, right])));
         // Heavy loss leaves gaps, and nodes that know more than their next leader.
-        let node = nodes[rng.below(nodes.len() as u64) as usize];
+        let node = rng.pick(nodes);
         plan.faults.push((at, Fault::Lossy { node, rate: rng.below(600) }));
     }
     plan.faults.sort_by_key(|(at, _)| *at);

@@ -200,7 +200,7 @@ impl SystemUnderTest for SimCluster {
         }
         self.remaining_commands -= 1;
 
-        let node = self.nodes[io.rng.below(self.nodes.len() as u64) as usize];
+        let node = io.rng.pick(&self.nodes);
         let number = self.remaining_commands;
         let request_id = number + 1;
         let command = Bytes::from(format!("c{number}"));

@@ -242,7 +242,7 @@ impl<'a> State<'a> {
         } else {
             self.sent.values().collect()
         };
-        Rc::clone(messages[rng.below(messages.len() as u64) as usize])
+        Rc::clone(rng.pick(&messages))
     }
 
     fn is_complete(&self) -> bool {

@@ -425,7 +425,7 @@ impl FaultPlan {
 }
 
 fn random_node(rng: &mut Rng, nodes: &[NodeId]) -> NodeId {
-    nodes[rng.below(nodes.len() as u64) as usize]
+    rng.pick(nodes)
 }
 
 /// Splits `nodes` randomly into two or three groups, some of which may be empty.

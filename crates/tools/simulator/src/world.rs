@@ -79,16 +79,30 @@ impl<C: Core> ClusterView<'_, C> {
     }
 }
 
+/// Something that happens at a point of virtual time.
+///
+/// In the three events of a call, `incarnation` is that of the caller: `from` in a request, `to` in a
+/// reply, and `node` in a failure.
 enum Event<C: Core> {
+    /// A peer's request arrives.
     Request { from: NodeId, incarnation: u64, to: NodeId, call: CallId, request: C::Request },
+    /// A peer's reply arrives.
     Reply { from: NodeId, to: NodeId, incarnation: u64, call: CallId, reply: C::Reply },
+    /// A call times out or is refused, unless it has ended by now.
     CallFailed { node: NodeId, incarnation: u64, to: NodeId, call: CallId },
+    /// The node's first `count` pending records become durable.
     Synced { node: NodeId, incarnation: u64, count: usize },
+    /// The node is told that its disk has stalled, if the sync is still running.
     DiskStalled { node: NodeId, incarnation: u64 },
+    /// The deadline of the node's core has come.
     Wake { node: NodeId, incarnation: u64 },
+    /// A request of the workload arrives.
     ClientRequest { node: NodeId, request_id: u64, request: C::Request },
+    /// A reply reaches the workload.
     ClientReply { request_id: u64, reply: C::Reply },
+    /// The workload's timer with this token fires.
     Timer(u64),
+    /// A fault of the plan begins or ends.
     Fault(Fault),
 }
 
@@ -163,16 +177,23 @@ pub struct World<S: SystemUnderTest> {
     pub system: S,
     nodes: BTreeMap<NodeId, SimNode<S::Core>>,
     plan: FaultPlan,
+
     now: Time,
+    /// The events to come, earliest first.
     queue: BinaryHeap<Reverse<ScheduledEvent<S::Core>>>,
+    /// The number of the event that was scheduled last.
     seq: u64,
+
+    /// The random number generator of the network, the disks and the faults.
     rng: Rng,
     /// The random number generator of the workload.
     io_rng: Rng,
-    /// A separate generator, so that twin checks do not change the course of the run.
+    /// The generator of the checks against a *twin*, a copy of a core that gets the same inputs. It is
+    /// separate, so that these checks do not change the course of the run.
     twin_rng: Rng,
     /// Draws how many truncated records a restart finds.
     log_rng: Rng,
+
     /// The links that drop all messages, as (sender, receiver).
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// The number of sides of the current network partition, or 0 if there is none.
@@ -187,10 +208,12 @@ pub struct World<S: SystemUnderTest> {
     held: BTreeMap<(NodeId, NodeId), HeldMessages<S::Core>>,
     /// The time at which each link of slow hardware will have sent its queued messages.
     link_busy_until: BTreeMap<(NodeId, NodeId), Time>,
+
     /// The call to which each delivered peer request belongs, by request id.
     peer_requests: BTreeMap<u64, CallKey>,
     last_request_id: u64,
     outstanding: BTreeMap<CallKey, OutstandingCall>,
+
     /// The number of events since time last advanced.
     events_at_instant: u64,
     hash: u64,
@@ -202,6 +225,7 @@ pub struct World<S: SystemUnderTest> {
     pub crashes: u64,
     /// The effects that faults have had.
     pub stats: FaultStats,
+
     /// Whether every event is printed as `Debug` text.
     is_tracing: bool,
     is_recording: bool,
@@ -430,7 +454,7 @@ impl<S: SystemUnderTest> World<S> {
     fn dispatch(&mut self, entry: ScheduledEvent<S::Core>) -> Result<Option<NodeId>, Violation> {
         let Some(entry) = self.postpone(entry) else { return Ok(None) };
         self.events += 1;
-        self.record_event(&entry);
+        self.hash_and_trace(&entry);
         self.note_event(&entry);
 
         let stepped_node = match entry.event {
@@ -528,7 +552,7 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     /// Adds the event to the run's hash, and prints it when tracing.
-    fn record_event(&mut self, entry: &ScheduledEvent<S::Core>) {
+    fn hash_and_trace(&mut self, entry: &ScheduledEvent<S::Core>) {
         let (kind, node) = match &entry.event {
             Event::Request { to, .. } => (1, to.0),
             Event::Reply { to, .. } => (2, to.0),

@@ -17,7 +17,7 @@ fn values_of_all_sizes_match_a_plain_map_also_in_earlier_clones() {
         let mut clones = Vec::new();
         for step in 0..1000 {
             let key = Bytes::from(vec![b'k'; rng.below(60) as usize]);
-            let size = [0, 1, 512, 1024, 1025, 70_000][rng.below(6) as usize];
+            let size = rng.pick(&[0, 1, 512, 1024, 1025, 70_000]);
             let value = Bytes::from(vec![step as u8; size]);
             let deadline = rng.chance(500).then(|| Timestamp(rng.next_u64()));
             let write = match rng.below(4) {

@@ -375,7 +375,7 @@ impl ActionPicker {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let salt = rng.next_u64();
-        let weights = std::array::from_fn(|_| [1, 4, 16][rng.below(3) as usize]);
+        let weights = std::array::from_fn(|_| rng.pick(&[1, 4, 16]));
         Self { rng, salt, weights }
     }
 

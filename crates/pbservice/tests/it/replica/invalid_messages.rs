@@ -306,7 +306,7 @@ fn random_forwards_never_crash_backup() {
 }
 
 fn random_item(rng: &mut Rng) -> StreamItem {
-    let edge_value = |rng: &mut Rng| [0, 1, 2, u64::MAX / 2, u64::MAX][rng.below(5) as usize];
+    let edge_value = |rng: &mut Rng| rng.pick(&[0, 1, 2, u64::MAX / 2, u64::MAX]);
     let key = |rng: &mut Rng| bytes_of_len(rng.below(4) as usize);
 
     match rng.below(7) {

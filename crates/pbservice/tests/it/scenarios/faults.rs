@@ -244,7 +244,7 @@ fn backup_matches_primary_after_concurrent_puts() {
         let mut cluster = paired_cluster(2, seed, seed % 2 == 1);
         let clients = cluster.add_clients(3);
         let mut rng = Rng::new(seed).fork(0x8209);
-        let mut puts = |_, number| put(["a", "b"][rng.below(2) as usize], format!("{number}"));
+        let mut puts = |_, number| put(rng.pick(&["a", "b"]), format!("{number}"));
         if seed % 2 == 1 {
             for _ in 0..100 {
                 cluster.submit_if_idle(&clients, &mut puts);
@@ -348,7 +348,7 @@ impl CrashInjector {
             return None;
         }
         self.next_crash = now.plus(self.interval);
-        let victim = alive[self.rng.below(alive.len() as u64) as usize];
+        let victim = self.rng.pick(alive);
         cluster.crash(victim);
         self.crashes += 1;
         Some(victim)
@@ -504,7 +504,7 @@ fn restored_directory_loses_no_writes() {
             cluster.run_workload(&clients, duration, &mut |_, n| random_action(&mut rng, 5, n));
 
             let member = cluster.inspect_server(victim.0, |server| server.member()).flatten();
-            let image = images[rng.below(images.len() as u64) as usize].clone();
+            let image = rng.pick(images);
             cluster.world.replace_log(victim, image);
             cluster.world.system.disks.on_rolled_back(member.expect("the server has joined"));
             cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(700)));

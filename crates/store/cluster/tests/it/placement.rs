@@ -125,9 +125,9 @@ fn follow(model: &mut Model, text: &str) {
 fn named_steps_mend_every_spread() {
     simulator::seeds(60, |seed| {
         let mut rng = protocol::Rng::new(seed);
-        let replicas = [3, 5][rng.below(2) as usize];
+        let replicas = rng.pick(&[3, 5]);
         let count = rng.range(3, 12);
-        let zones = (1..count).map(|_| ['a', 'a', 'b', 'b', 'c', '-'][rng.below(6) as usize]);
+        let zones = (1..count).map(|_| rng.pick(&['a', 'a', 'b', 'b', 'c', '-']));
         let zones: String = zones.chain(['a']).collect();
         let mut model = Model::settled(replicas, &zones);
         let sets = model.registry.sets.len();

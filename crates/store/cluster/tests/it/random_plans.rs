@@ -37,9 +37,9 @@ struct SeenVoters {
 impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
-        let replicas = [1, 3, 3, 3, 5][rng.below(5) as usize];
+        let replicas = rng.pick(&[1, 3, 3, 3, 5]);
         let count = if rng.chance(100) { rng.range(30, 90) } else { rng.range(1, 12) };
-        let zones: String = (0..count).map(|_| ['a', 'b', 'c'][rng.below(3) as usize]).collect();
+        let zones: String = (0..count).map(|_| rng.pick(&['a', 'b', 'c'])).collect();
         let model = Model::founded(replicas, &zones);
         Self { model, rng, planned: Vec::new(), dead: BTreeSet::new(), voters: BTreeMap::new() }
     }
@@ -57,7 +57,7 @@ impl Run {
 
     fn inject_event(&mut self) {
         let nodes: Vec<_> = self.model.registry.nodes.keys().copied().collect();
-        let node = nodes[self.rng.below(nodes.len() as u64) as usize];
+        let node = self.rng.pick(&nodes);
         let can_die = self.can_lose(node) && !self.dead.contains(&node);
         match self.rng.below(40) {
             0..3 if nodes.len() < MAX_NODES => _ = self.model.join("a"),
@@ -85,7 +85,7 @@ impl Run {
         self.planned.extend(steps.clone());
         steps.retain(|_| self.rng.chance(800));
         if !self.planned.is_empty() {
-            steps.push(self.planned[self.rng.below(self.planned.len() as u64) as usize].clone());
+            steps.push(self.rng.pick(&self.planned));
         }
         for step in steps {
             self.model.execute(&step);

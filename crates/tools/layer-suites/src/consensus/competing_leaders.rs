@@ -256,8 +256,8 @@ impl<E: ConsensusEngine> Adversary<E> {
             return;
         }
 
-        let link_rate = [400, ALL][self.rng.below(2) as usize];
-        let message_rate = [400, ALL][self.rng.below(2) as usize];
+        let link_rate = self.rng.pick(&[400, ALL]);
+        let message_rate = self.rng.pick(&[400, ALL]);
         for &from in &self.nodes {
             if self.rng.chance(link_rate) {
                 self.cluster.inject(Fault::Release { from, to: node, rate: message_rate });
@@ -338,7 +338,7 @@ impl<E: ConsensusEngine> Adversary<E> {
 
     /// Sends `node` a read and up to two appends, each from a new client.
     fn send_requests(&mut self, node: NodeId) {
-        let appends = [0, 1, 1, 2][self.rng.below(4) as usize];
+        let appends = self.rng.pick(&[0, 1, 1, 2]);
         for index in 0..=appends {
             self.requests += 1;
             let action =

@@ -105,7 +105,7 @@ impl<E: ConsensusEngine> KvStore<E> {
 
         for _ in 0..kv.params.workload.clients {
             let rng = &mut kv.clients.rng;
-            let pinned_to = nodes[rng.below(nodes.len() as u64) as usize];
+            let pinned_to = rng.pick(&nodes);
             let servers =
                 if rng.chance(kv.params.pinned_rate) { vec![pinned_to] } else { nodes.clone() };
             kv.add_client(servers);

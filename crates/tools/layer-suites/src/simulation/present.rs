@@ -40,8 +40,12 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 
 /// Labels a routine message by the name of its variant.
 pub(crate) fn other(debug_text: &str) -> Label {
-    let name = debug_text.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-    Label::new(Tone::Request, name).routine()
+    Label::new(Tone::Request, variant_name(debug_text)).routine()
+}
+
+/// Returns the name with which the `Debug` text of an enum begins.
+pub(crate) fn variant_name(debug_text: &str) -> String {
+    debug_text.chars().take_while(|c| c.is_alphanumeric()).collect()
 }
 
 pub(crate) fn value_text(value: Option<impl AsRef<[u8]>>) -> String {

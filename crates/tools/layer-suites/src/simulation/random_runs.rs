@@ -125,7 +125,7 @@ pub fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
             plan.faults.push((crash_at, Fault::CrashAll));
             plan.faults.extend(nodes.iter().map(|node| (restart_at, Fault::Restart(*node))));
         } else {
-            let node = nodes[rng.below(nodes.len() as u64) as usize];
+            let node = rng.pick(nodes);
             plan.faults.push((crash_at, Fault::Crash(node)));
             plan.faults.push((restart_at, Fault::Restart(node)));
         }

@@ -54,7 +54,7 @@ impl WorkloadParams {
             loss: if rng.chance(600) { 1 << rng.below(8) } else { 0 },
             stragglers: 0,
             timeout: Duration::from_millis(60 << rng.below(4)),
-            abandon_rate: [0, 0, 300, 700][rng.below(4) as usize],
+            abandon_rate: rng.pick(&[0, 0, 300, 700]),
         }
     }
 }

@@ -109,7 +109,7 @@ impl SystemUnderTest for CounterSystem {
     fn on_timer(&mut self, _: u64, io: &mut Io<Counter>) {
         if self.requests < 200 {
             self.requests += 1;
-            let node = self.nodes[io.rng.below(self.nodes.len() as u64) as usize];
+            let node = io.rng.pick(&self.nodes);
             io.request(Duration::ZERO, node, self.requests, Request::Increment);
             io.set_timer(Duration::from_millis(5), 0);
         }

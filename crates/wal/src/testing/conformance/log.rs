@@ -272,7 +272,7 @@ impl<L: Log> Checked<'_, L> {
     }
 
     fn append_small(&mut self, rng: &mut Rng) {
-        let len = SIZES[rng.below(SIZES.len() as u64) as usize];
+        let len = rng.pick(&SIZES);
         self.append(&random_bytes(rng, len));
     }
 

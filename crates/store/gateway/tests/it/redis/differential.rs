@@ -72,7 +72,7 @@ struct Generator {
 impl Generator {
     fn pick<'a>(&mut self, items: impl IntoIterator<Item = &'a str>) -> &'a str {
         let items: Vec<_> = items.into_iter().collect();
-        items[self.rng.below(items.len() as u64) as usize]
+        self.rng.pick(&items)
     }
 
     fn command(&mut self) -> String {

@@ -155,9 +155,9 @@ async fn kill_nodes(cluster: &mut ProcessCluster, end: Instant) -> Result<(), Cl
     loop {
         let next_kill = Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS);
         let killed = if rng.chance(LEADER_KILLS_PER_MILLE) {
-            cluster.kill_leader(gids[rng.below(gids.len() as u64) as usize]).await?
+            cluster.kill_leader(rng.pick(&gids)).await?
         } else {
-            let node = nodes[rng.below(nodes.len() as u64) as usize];
+            let node = rng.pick(&nodes);
             cluster.kill(&[node], "chosen at random")?;
             node
         };
@@ -179,7 +179,7 @@ async fn replace_nodes(cluster: &mut ProcessCluster, end: Instant) -> Result<(),
     for gid in groups(cluster).into_iter().cycle() {
         let next_loss = Instant::now() + REPLACE_INTERVAL;
         let replicas: Vec<_> = cluster.nodes.members(gid).0.into_keys().collect();
-        let mut old = replicas[rng.below(replicas.len() as u64) as usize];
+        let mut old = rng.pick(&replicas);
 
         cluster.begin_change();
         if old == cluster.wait_for_leader(gid, None).await? {

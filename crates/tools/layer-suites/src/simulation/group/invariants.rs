@@ -20,6 +20,23 @@ use simulator::CheckResult;
 use super::{GroupParams, snapshots::SimSnapshots};
 use crate::simulation::code_probes::CodeProbes;
 
+/// A replica may apply this many times the bytes at which a snapshot is due, before the check fails.
+const SNAPSHOT_TOLERANCE: u64 = 2;
+
+/// The indexes of the last two snapshots in a sequence, or 0 where there is none.
+#[derive(Clone, Copy, Debug, Default)]
+struct LatestSnapshots {
+    newest: Slot,
+    previous: Slot,
+}
+
+impl LatestSnapshots {
+    fn push(&mut self, upto: Slot) {
+        self.previous = self.newest;
+        self.newest = upto;
+    }
+}
+
 /// What a replica has done since its start.
 #[derive(Debug, Default)]
 struct ObservedReplica {
@@ -29,11 +46,14 @@ struct ObservedReplica {
     floor: Slot,
     /// Snapshot jobs that the replica has started, and whose results it does not have.
     pending_writes: u32,
-    /// The indexes of the latest snapshots that the replica knows to be durable, newest first.
-    saved: [Slot; 2],
-    /// Like `saved`, but only snapshots between which the log has grown by `served_bytes`.
-    spaced: [Slot; 3],
-    /// Bytes applied since the newest of `spaced`.
+    /// The latest snapshots that the replica knows to be durable.
+    saved: LatestSnapshots,
+    /// The latest snapshot that was saved after the log had grown by `served_bytes`. A download may still
+    /// hold back its truncation.
+    spaced: Slot,
+    /// The earlier values of `spaced`. No download excuses a log that is not truncated for these.
+    overdue: LatestSnapshots,
+    /// Bytes applied since `spaced`.
     grown_bytes: u64,
     /// The size of the largest snapshot that the replica has served.
     served_bytes: u64,
@@ -42,14 +62,19 @@ struct ObservedReplica {
 }
 
 impl ObservedReplica {
-    /// Checks that the log is truncated for the snapshots at the indexes `saved`, newest first.
-    fn check_truncated(&self, node: NodeId, saved: &[Slot], params: &GroupParams) -> CheckResult {
+    /// Checks that the log is truncated for the snapshots `due`.
+    fn check_truncated(
+        &self,
+        node: NodeId,
+        due: LatestSnapshots,
+        params: &GroupParams,
+    ) -> CheckResult {
         // A group of one keeps its log back to the previous snapshot.
-        let saved = if params.replicas == 1 { saved[1] } else { saved[0] };
+        let covered = if params.replicas == 1 { due.previous } else { due.newest };
         let floor = self.floor;
-        if floor.0 + params.trailing_slots < saved.0 {
+        if floor.0 + params.trailing_slots < covered.0 {
             return Err(format!(
-                "bounded log: {node} keeps entries {floor}..{saved}, which a snapshot covers"
+                "bounded log: {node} keeps entries {floor}..{covered}, which a snapshot covers"
             ));
         }
         Ok(())
@@ -140,9 +165,10 @@ impl ReplicaChecker {
         let observed = self.replicas.entry(node).or_default();
         observed.pending_writes -= 1;
         let Some(upto) = upto else { return };
-        observed.saved = [upto, observed.saved[0]];
+        observed.saved.push(upto);
         if observed.grown_bytes >= observed.served_bytes {
-            observed.spaced = [upto, observed.spaced[0], observed.spaced[1]];
+            observed.overdue.push(observed.spaced);
+            observed.spaced = upto;
             observed.grown_bytes = 0;
         }
     }
@@ -157,8 +183,9 @@ impl ReplicaChecker {
     pub(super) fn on_installed(&mut self, node: NodeId, upto: Slot) {
         let observed = self.replicas.entry(node).or_default();
         // The core may postpone its truncations until it has caught up with this state.
-        observed.saved = [Slot(0); 2];
-        observed.spaced = [Slot(0); 3];
+        observed.saved = LatestSnapshots::default();
+        observed.spaced = Slot(0);
+        observed.overdue = LatestSnapshots::default();
         observed.applied = upto;
     }
 
@@ -208,19 +235,19 @@ impl ReplicaChecker {
         observed.floor = floor;
 
         let unsaved = observed.unsaved_bytes;
-        if unsaved / 2 > params.snapshot_bytes.max(snapshots.max_bytes) {
+        if unsaved / SNAPSHOT_TOLERANCE > params.snapshot_bytes.max(snapshots.max_bytes) {
             return Err(format!("bounded log: {node} applied {unsaved} bytes without a snapshot"));
         }
 
         // A downloading peer may hold the log back until the next snapshot, and beyond it until the
         // log has grown by the size of the download.
-        observed.check_truncated(node, &observed.spaced[1..], params)
+        observed.check_truncated(node, observed.overdue, params)
     }
 
     /// Checks that the log of `node` is truncated for its latest snapshot.
     pub(super) fn check_quiescent(&self, node: NodeId, params: &GroupParams) -> CheckResult {
         let observed = &self.replicas[&node];
-        observed.check_truncated(node, &observed.saved, params)
+        observed.check_truncated(node, observed.saved, params)
     }
 
     /// Returns the previous leader if `node` has just won a higher term.

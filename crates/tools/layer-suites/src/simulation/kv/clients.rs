@@ -75,7 +75,7 @@ pub(super) struct LocalReader {
 
 impl LocalReader {
     fn read<C: Consensus>(&mut self, delay: Duration, key: &[u8]) -> Step<Node<C>> {
-        let replica = self.replicas[self.rng.below(self.replicas.len() as u64) as usize];
+        let replica = self.rng.pick(&self.replicas);
         let query = Query::Get(key.to_vec().into()).to_bytes();
         Step::Send {
             delay,

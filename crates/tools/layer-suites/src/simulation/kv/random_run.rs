@@ -1,4 +1,7 @@
 //! Draws the parameters and the fault plan of a random run of the replicated store.
+//!
+//! Limits are drawn as powers of two, from tiny ones up, so that short runs reach each limit. All
+//! chances and rates are per mille.
 
 use std::time::Duration;
 
@@ -13,6 +16,24 @@ use crate::simulation::{
 };
 
 const FAULT_PHASE: Duration = Duration::from_millis(2500);
+const MAX_CLIENTS: u64 = 12;
+const MAX_KEYS: u64 = 8;
+
+/// A kind of short fault that can cost a leader its role.
+#[derive(Clone, Copy)]
+enum ChurnFault {
+    Pause,
+    Cut,
+    Partition,
+    Crash,
+}
+
+/// The kinds of faults that a run with leader churn may use: pauses, also link faults, or also crashes.
+const CHURN_FAULT_SETS: [&[ChurnFault]; 3] = [
+    &[ChurnFault::Pause],
+    &[ChurnFault::Pause, ChurnFault::Cut, ChurnFault::Partition],
+    &[ChurnFault::Pause, ChurnFault::Cut, ChurnFault::Partition, ChurnFault::Crash],
+];
 
 pub fn run_kv(seed: u64) -> RunSummary {
     let (params, plan) = setup(seed);
@@ -31,10 +52,10 @@ pub fn setup_with(seed: u64, replicas: Option<u16>) -> (Params, FaultPlan) {
     params.group.replicas = replicas.unwrap_or(params.group.replicas);
     let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
 
-    if params.max_sessions < 1000 {
-        // Sessions will be evicted. If a client's first attempt finds its session evicted, the
-        // client concludes that nothing was applied. That holds only if each attempt is delivered
-        // at most once, as it is over a socket.
+    let evicts_sessions = params.max_sessions < Params::new(1).max_sessions;
+    if evicts_sessions {
+        // If a client's first attempt finds its session evicted, the client concludes that nothing was
+        // applied. That holds only if each attempt is delivered at most once, as it is over a socket.
         plan.profile.duplication = 0;
     }
     if has_churn {
@@ -44,12 +65,13 @@ pub fn setup_with(seed: u64, replicas: Option<u16>) -> (Params, FaultPlan) {
 }
 
 fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
-    let replicas = [1, 3, 3, 3, 3, 3, 5, 5][rng.below(8) as usize];
-    let mut params =
-        Params { workload: WorkloadParams::random(rng, 12, 8), ..Params::new(replicas) };
+    let replicas = rng.pick(&[1, 3, 3, 3, 3, 3, 5, 5]);
+    let workload = WorkloadParams::random(rng, MAX_CLIENTS, MAX_KEYS);
+    let mut params = Params { workload, ..Params::new(replicas) };
     params.workload.mix.padding_rate = 200;
     params.workload.mix.max_padding_bytes = 600;
 
+    // With churn, many small batches are in flight when a leader falls, and its successor completes them.
     params.group.max_in_flight_batches = 1 + rng.below(8) as usize;
     params.group.max_batch_commands = 1 << rng.below(7);
     if has_churn {
@@ -61,12 +83,14 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
         params.group.election_timeout = Some(Duration::from_millis(20 << rng.below(4)));
     }
 
+    // Most runs take snapshots, and so truncate their logs.
     if rng.chance(850) {
         params.group.snapshot_bytes = 200 << rng.below(9);
         // The second factor makes this zero in half of the runs.
         params.group.trailing_slots = rng.below(51) * rng.below(2);
     }
 
+    // Some runs fill the queue of commands, or have too few sessions for their clients.
     if rng.chance(150) {
         params.group.max_queue_commands = 1 + rng.below(3) as usize;
     }
@@ -74,8 +98,9 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
     if rng.chance(200) {
         params.max_sessions = 2.max(params.workload.clients / 2 + rng.below(3) as usize);
     }
-    params.pinned_rate = [0, 300, 1000][rng.below(3) as usize];
+    params.pinned_rate = rng.pick(&[0, 300, 1000]);
 
+    // Snapshots travel in many chunks, take a while to write, and in some runs fail to be written.
     params.group.chunk_bytes = 32 << rng.below(8);
     params.group.max_write_time = Duration::from_millis(1 << rng.below(8));
     if rng.chance(200) {
@@ -100,27 +125,27 @@ fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
 
     let nodes = params.nodes();
     let interval = Duration::from_millis(20 << rng.below(2));
-    // Choose the kinds of faults: pauses (1), also link faults (3), or also crashes (4).
-    let kind_count = [1, 3, 4][rng.below(3) as usize];
+    let kinds = rng.pick(&CHURN_FAULT_SETS);
 
     let mut start = Time::ZERO.plus(Duration::from_millis(100));
     while start < plan.fault_phase_end {
-        let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
-        let node = random_node();
-        let peer = random_node();
+        let node = rng.pick(&nodes);
+        let peer = rng.pick(&nodes);
         let duration = rng.between(Duration::from_millis(5), interval);
         let end = start.plus(duration);
-        match rng.below(kind_count) {
-            0 => plan.faults.push((start, Fault::Pause(node, duration))),
-            1 => {
+        match rng.pick(kinds) {
+            ChurnFault::Pause => plan.faults.push((start, Fault::Pause(node, duration))),
+            ChurnFault::Cut => {
                 plan.faults.push((start, Fault::Cut { from: node, to: peer }));
                 plan.faults.push((end, Fault::Heal));
             }
-            2 => {
+            ChurnFault::Partition => {
                 let partition = Fault::Partition(random_partition(&mut rng, &nodes));
                 plan.faults.extend([(start, partition), (end, Fault::Heal)]);
             }
-            _ => plan.faults.extend([(start, Fault::Crash(node)), (end, Fault::Restart(node))]),
+            ChurnFault::Crash => {
+                plan.faults.extend([(start, Fault::Crash(node)), (end, Fault::Restart(node))]);
+            }
         }
         start = start.plus(rng.between(Duration::from_millis(5), 2 * interval));
     }

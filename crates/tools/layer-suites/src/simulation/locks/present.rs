@@ -1,4 +1,4 @@
-//! Describes the lock service.
+//! Puts the simulated lock service into words, for the lab: its locks, commands and replies.
 
 use bytes::Bytes;
 use history_checker::Invocation;
@@ -15,7 +15,7 @@ use super::{LockService, lock_name, mode_of};
 use crate::simulation::present::{
     client_views,
     groups::{Node, Service},
-    other, rules, sender, text,
+    rules, sender, text, variant_name,
 };
 
 impl Service for LockService {
@@ -72,7 +72,7 @@ impl Service for LockService {
             LogEntry::Client(Command::Release(release)) => {
                 (format!("release {}", release.name), rules::GRANT)
             }
-            LogEntry::Client(command) => (other(&format!("{command:?}")).text, rules::GRANT),
+            LogEntry::Client(command) => (variant_name(&format!("{command:?}")), rules::GRANT),
             LogEntry::NewEpoch(_) => ("restart leases".into(), rules::LEASE),
             LogEntry::SkipTokens(_) => ("skip tokens".into(), rules::GRANT),
             LogEntry::Timeouts { commands, .. } => match commands.first()? {
@@ -107,7 +107,7 @@ impl Service for LockService {
             LockServiceReply::Outcome(Reply::Refused(refusal)) => match refusal {
                 Refusal::Deadlock(_) => Label::new(Tone::No, "deadlock").rule(rules::DEADLOCK),
                 Refusal::UnknownLocker(_) => Label::new(Tone::No, "expired").rule(rules::LEASE),
-                _ => Label::new(Tone::No, other(&format!("{refusal:?}")).text).rule(rules::GRANT),
+                _ => Label::new(Tone::No, variant_name(&format!("{refusal:?}"))).rule(rules::GRANT),
             },
             _ => Label::new(Tone::Yes, "ok"),
         };
@@ -116,6 +116,9 @@ impl Service for LockService {
 
     fn applied(&self, step: &Step<'_, Node>, _: Slot, command: &Bytes) -> Option<Effect> {
         let label = Self::command(step.node, command)?;
+
+        // `view` has a line for each holder and waiter, so a new line is what the command has caused.
+        // A command that adds no line gets no sentence.
         let new = step.after.state.iter().find(|line| !step.before.state.contains(line))?;
         Some(Effect::new(format!("applies “{}” (now {new})", label.text), label.rule))
     }

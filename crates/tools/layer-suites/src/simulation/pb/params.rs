@@ -36,7 +36,7 @@ impl Params {
     /// Draws random parameters.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x9A_14_5E);
-        let servers = [1, 2, 2, 3, 3, 3, 4, 5][rng.below(8) as usize];
+        let servers = rng.pick(&[1, 2, 2, 3, 3, 3, 4, 5]);
         let mut params =
             Self { workload: WorkloadParams::random(&mut rng, 7, 8), ..Self::new(servers) };
         params.workload.clients += 1;
@@ -171,11 +171,11 @@ fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let enabled_kinds = rng.next_u64() | (1 << rng.below(kind_count));
     let min_duration = Duration::from_millis(20 << rng.below(5));
     let pause = Duration::from_millis(50 << rng.below(5));
-    plan.profile.call_timeout = Duration::from_millis([300, 300, 500, 1000][rng.below(4) as usize]);
+    plan.profile.call_timeout = Duration::from_millis(rng.pick(&[300, 300, 500, 1000]));
 
     let mut start = Time::ZERO.plus(Duration::from_millis(100 + rng.below(700)));
     while start < plan.fault_phase_end {
-        let mut random_server = || servers[rng.below(servers.len() as u64) as usize];
+        let mut random_server = || rng.pick(&servers);
         let server = random_server();
         let peer = random_server();
         let kind_index = rng.below(kind_count);

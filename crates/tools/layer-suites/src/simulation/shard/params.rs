@@ -99,7 +99,7 @@ impl Params {
         let mut params = Self { layer: Layer::Txn2pc, ..Self::from_seed(seed) };
         params.workload.clients = rng.below(3) as usize;
         params.txn_clients = (2 + rng.below(5) as usize).div_ceil(params.callers_per_client);
-        params.txn_crash_rate = [0, 20, 100][rng.below(3) as usize];
+        params.txn_crash_rate = rng.pick(&[0, 20, 100]);
         params
     }
 
@@ -149,7 +149,7 @@ impl Params {
     pub fn with_memory_limit(mut self, seed: u64, heap_meter: Option<HeapMeter>) -> Self {
         let mut rng = Rng::new(seed).fork(0x3E_30_41);
         let data_limit_bytes = (64 << 10) << rng.below(3);
-        let put_rate = [0, 300, 700, 700][rng.below(4) as usize];
+        let put_rate = rng.pick(&[0, 300, 700, 700]);
         self.memory = Some(MemoryParams {
             data_limit_bytes,
             // Little headroom slows the writes down, so filling it takes longer than the usual run.
@@ -159,7 +159,7 @@ impl Params {
         });
         self.limits.txn2pc.max_result_bytes = (16 << 10) << rng.below(5);
         // A crashed client leaves its stored responses behind.
-        self.txn_crash_rate = [20, 100, 300][rng.below(3) as usize];
+        self.txn_crash_rate = rng.pick(&[20, 100, 300]);
         if put_rate == 0 {
             // Without data, only the results of crashed clients can fill the memory. Their own limit must
             // not stop them first.
@@ -176,8 +176,8 @@ impl Params {
     /// Draws random parameters for `shardkv` alone.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x5_4A_9E);
-        let replicas = [1, 1, 3, 3, 3, 3, 3, 3][rng.below(8) as usize];
-        let shards = [1, 2, 4, 8, 10][rng.below(5) as usize];
+        let replicas = rng.pick(&[1, 1, 3, 3, 3, 3, 3, 3]);
+        let shards = rng.pick(&[1, 2, 4, 8, 10]);
         let mut params = Self::new(3, replicas, shards);
         params.workload = WorkloadParams::random(&mut rng, 8, 16);
         params.callers_per_client = 1 + rng.below(3) as usize;
@@ -194,7 +194,7 @@ impl Params {
 
         params.workload.max_think_time = Duration::from_millis(6 << rng.below(4));
         params.workload.timeout = Duration::from_millis(60 << rng.below(3));
-        params.workload.abandon_rate = [0, 0, 100, 500][rng.below(4) as usize];
+        params.workload.abandon_rate = rng.pick(&[0, 0, 100, 500]);
         params.change_interval = Some(Duration::from_millis(20 << rng.below(6)));
         if rng.chance(300) {
             params.limits.shardkv.id_lifetime = SHORT_ID_LIFETIME;

@@ -17,6 +17,13 @@ use super::{
 };
 use crate::simulation::present::{other, rules, text, value_text};
 
+/// The purpose for which a transaction has locked a key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Access {
+    Write,
+    Read,
+}
+
 pub(super) struct Txn2pc;
 
 impl LayerPresenter for Txn2pc {
@@ -109,15 +116,17 @@ impl LayerPresenter for Txn2pc {
         let Some(votes) = attachment.downcast_ref::<ShardTxns>() else { return Vec::new() };
         let mut holders = BTreeMap::<_, Vec<_>>::new();
         for (id, intent) in &votes.intents {
-            let writes = intent.writes.iter().map(|(key, _)| (key, false));
-            for lock in writes.chain(intent.reads.iter().map(|key| (key, true))) {
-                holders.entry(lock).or_default().push(format!("T{id}"));
+            for (key, _) in &intent.writes {
+                holders.entry((key, Access::Write)).or_default().push(format!("T{id}"));
+            }
+            for key in &intent.reads {
+                holders.entry((key, Access::Read)).or_default().push(format!("T{id}"));
             }
         }
 
-        let locks = holders.into_iter().map(|((key, is_shared), holders)| LockView {
+        let locks = holders.into_iter().map(|((key, access), holders)| LockView {
             name: text(key),
-            is_shared,
+            is_shared: access == Access::Read,
             holders,
             waiters: Vec::new(),
         });
