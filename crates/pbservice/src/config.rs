@@ -10,11 +10,11 @@ pub const MAX_BATCH_ITEMS: usize = 1_024;
 pub const MAX_BATCH_BYTES: usize = 128 << 10;
 /// The slowest supported link to the backup, in bytes per second.
 pub const MIN_BANDWIDTH: usize = 64 << 10;
-/// The maximum number of items that the backup has not acknowledged.
+/// The maximum number of items that the backup has not confirmed.
 pub const MAX_QUEUE_ITEMS: usize = 16_384;
-/// The maximum size of the items that the backup has not acknowledged.
+/// The maximum size of the items that the backup has not confirmed.
 pub const MAX_QUEUE_BYTES: usize = 32 << 20;
-/// The maximum number of unacknowledged state chunks.
+/// The maximum number of unconfirmed state chunks.
 pub(crate) const MAX_QUEUE_CHUNKS: usize = 16;
 /// The maximum number of client replies that wait for the backup.
 pub const MAX_PENDING_REPLIES: usize = 16_384;

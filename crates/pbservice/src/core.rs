@@ -121,11 +121,11 @@ impl Replica {
 
     /// Returns the last op number that this server knows to be at the backup.
     #[must_use]
-    pub fn acked_op_num(&self) -> OpNum {
+    pub fn confirmed_op_num(&self) -> OpNum {
         match &self.role {
             RoleState::Idle => OpNum(0),
             RoleState::Backup(up_to) => *up_to,
-            RoleState::Primary(primary) => primary.stream.acked(),
+            RoleState::Primary(primary) => primary.stream.confirmed(),
         }
     }
 
@@ -151,7 +151,7 @@ impl Replica {
             bytes: self.state.bytes() as u64,
             sessions: self.state.sessions().len() as u64,
             last: self.last_op_num(),
-            acked: self.acked_op_num(),
+            confirmed: self.confirmed_op_num(),
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.budget.is_full(),
         }

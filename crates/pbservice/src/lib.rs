@@ -1,7 +1,7 @@
 //! A key/value store replicated on a primary and a backup.
 //!
 //! The [`viewservice`] assigns the roles. The primary applies each operation, forwards it, and
-//! replies once the backup has acknowledged it. A new backup receives the state in chunks between
+//! replies once the backup has confirmed it. A new backup receives the state in chunks between
 //! the operations, so the primary keeps serving.
 //!
 //! ```no_run

@@ -108,7 +108,7 @@ pub struct OpNum(pub u64);
 /// order therefore matches the sender on the range that the chunks have covered so far.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum StreamItem {
-    /// A no-op. Its acknowledgment proves that the backup was still in the view.
+    /// A no-op. Its confirmation proves that the backup was still in the view.
     Probe,
     /// Opens the next session.
     OpenSession {
@@ -263,7 +263,7 @@ impl Immediate for ForwardBatch {
          primary transfers its state again";
 }
 
-/// The backup's cumulative acknowledgment. A durable backup sends it after syncing its log.
+/// The backup's cumulative confirmation. A durable backup sends it after syncing its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ForwardAck {
     /// The view that the stream belongs to.
@@ -392,8 +392,8 @@ pub struct Status {
     pub sessions: u64,
     /// The last op number, assigned (primary) or received (backup).
     pub last: OpNum,
-    /// The last op number that the backup has acknowledged.
-    pub acked: OpNum,
+    /// The last op number that the backup has confirmed.
+    pub confirmed: OpNum,
     /// Whether a record has been waiting too long for the disk.
     pub is_disk_stalled: bool,
     /// Whether the server is out of space. As primary it then refuses all writes but deletes.
@@ -508,7 +508,7 @@ pub enum Ignored {
     OldView,
     /// The reply belongs to an abandoned call or another view, or has the wrong type.
     StaleReply,
-    /// The backup acknowledged an op number outside the primary's queue.
+    /// The backup confirmed an op number outside the primary's queue.
     InvalidAck,
     /// The forward contains items that were already applied.
     Duplicate,

@@ -14,7 +14,7 @@ use crate::{
 
 impl Replica {
     /// Applies a batch only if it comes from the primary of this backup's current view. So a deposed
-    /// primary gets no acknowledgment, and cannot reply to its clients.
+    /// primary gets no confirmation, and cannot reply to its clients.
     pub(super) fn on_forward(
         &mut self,
         responder: Responder,

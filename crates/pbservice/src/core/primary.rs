@@ -1,6 +1,6 @@
 //! The primary: orders and applies requests, forwards them, and replies once the backup has them.
 //!
-//! **While the backup could be promoted, no reply leaves before the backup has acknowledged all that
+//! **While the backup could be promoted, no reply leaves before the backup has confirmed all that
 //! preceded it.** This includes reads, because only the backup can tell that the primary was replaced.
 //!
 //! A *forward* is one batch sent to the backup. Once a new backup has the full state, the primary
@@ -41,7 +41,7 @@ pub(super) enum Phase {
     Deposed(ViewNum),
 }
 
-/// A reply that waits until the backup has acknowledged `op_num`.
+/// A reply that waits until the backup has confirmed `op_num`.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct PendingReply {
     op_num: OpNum,
@@ -190,7 +190,7 @@ impl Replica {
     /// Handles the backup's reply to a forward. Only the reply to the
     /// [call in flight](Stream::finish_call) counts.
     ///
-    /// - A [valid](Stream::on_ack) acknowledgment in this view releases the replies that it covers.
+    /// - A [valid](Stream::on_ack) confirmation in this view releases the replies that it covers.
     ///   If it covers the last chunk, the transfer is finished.
     /// - A backup that knows a newer view than this primary [deposes](Self::depose) it.
     /// - After any other reply, the forward is [repeated](Stream::retry_at) in [`FORWARD_BACKOFF`].
@@ -218,7 +218,7 @@ impl Replica {
                     return;
                 }
 
-                primary.release_acked(fx);
+                primary.release_confirmed(fx);
                 if let Phase::FinishingTransfer(last) = primary.phase
                     && last <= up_to
                 {
@@ -233,7 +233,7 @@ impl Replica {
                 self.pinger.ping_soon();
             }
             Err(_) => primary.stream.retry_at = now.plus(FORWARD_BACKOFF),
-            // The acknowledgment belongs to another view.
+            // The confirmation belongs to another view.
             Ok(_) => {
                 primary.stream.retry_at = now.plus(FORWARD_BACKOFF);
                 ignore(Ignored::StaleReply, fx);
@@ -260,7 +260,7 @@ impl Replica {
 
         let (chunk, progress) = self.state.next_chunk(progress);
         if progress == TransferProgress::Complete && primary.stream.has_chunk() {
-            // Hold the last chunk back until the backup has acknowledged the earlier chunks. Replies
+            // Hold the last chunk back until the backup has confirmed the earlier chunks. Replies
             // wait for the backup once the last chunk is queued, so an unreachable backup would
             // otherwise block clients until that backup times out.
             return;
@@ -302,9 +302,9 @@ impl Primary {
     }
 
     /// [Removes](Self::pop_pending_if) and sends all pending replies whose op number
-    /// the backup has acknowledged.
-    fn release_acked(&mut self, fx: &mut Effects<Replica>) {
-        let up_to = self.stream.acked();
+    /// the backup has confirmed.
+    fn release_confirmed(&mut self, fx: &mut Effects<Replica>) {
+        let up_to = self.stream.confirmed();
         while let Some(pending) = self.pop_pending_if(|entry| entry.op_num <= up_to) {
             fx.reply(pending.responder, Reply::Client(pending.reply));
         }

@@ -1,7 +1,7 @@
-//! The replication stream: the primary's queue of items that the backup has not acknowledged.
+//! The replication stream: the primary's queue of items that the backup has not confirmed.
 //!
 //! An *item* is an operation, a chunk of the state or a probe. An item stays in the queue until the
-//! backup acknowledges it, so a lost message loses no item. If items 5 to 9 are queued and their
+//! backup confirms it, so a lost message loses no item. If items 5 to 9 are queued and their
 //! forward fails, the next forward starts at 5 again, and may also carry items that were queued since.
 
 use std::collections::VecDeque;
@@ -21,22 +21,22 @@ use crate::{
 pub(crate) enum AckResult {
     /// The op number is in range, and the items up to it were dequeued.
     Valid,
-    /// The op number is beyond the stream or before an earlier acknowledgment. Nothing changed.
+    /// The op number is beyond the stream or before an earlier confirmation. Nothing changed.
     Invalid,
 }
 
 /// The replication stream of one view. Its items have consecutive op numbers, starting at 1.
 ///
 /// Items are sent in batches called *forwards*. At most one forward is in flight, and each starts
-/// after the last acknowledged op number.
+/// after the last confirmed op number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Stream {
-    /// The unacknowledged items.
+    /// The unconfirmed items.
     queue: VecDeque<StreamItem>,
     /// The total size of the items in the queue.
     bytes: usize,
-    /// The last op number that the backup has acknowledged.
-    acked: OpNum,
+    /// The last op number that the backup has confirmed.
+    confirmed: OpNum,
     /// The number of items in flight, from the front of the queue.
     sent: usize,
     /// The number of state chunks in the queue.
@@ -45,7 +45,7 @@ pub(crate) struct Stream {
     in_flight: Option<CallId>,
     /// The size of the latest forward.
     batch_bytes: usize,
-    /// The last time that `acked` advanced or the queue became non-empty.
+    /// The last time that `confirmed` advanced or the queue became non-empty.
     last_progress: Time,
     /// The earliest time for the next forward.
     pub(crate) retry_at: Time,
@@ -56,7 +56,7 @@ impl Stream {
         Self {
             queue: VecDeque::new(),
             bytes: 0,
-            acked: OpNum(0),
+            confirmed: OpNum(0),
             sent: 0,
             chunks: 0,
             in_flight: None,
@@ -68,11 +68,11 @@ impl Stream {
 
     /// Returns the op number of the newest item.
     pub(crate) fn last(&self) -> OpNum {
-        OpNum(self.acked.0 + self.queue.len() as u64)
+        OpNum(self.confirmed.0 + self.queue.len() as u64)
     }
 
-    pub(crate) fn acked(&self) -> OpNum {
-        self.acked
+    pub(crate) fn confirmed(&self) -> OpNum {
+        self.confirmed
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -84,7 +84,7 @@ impl Stream {
         self.queue.len() >= MAX_QUEUE_ITEMS || self.bytes >= MAX_QUEUE_BYTES
     }
 
-    /// Returns whether any state chunk is unacknowledged.
+    /// Returns whether any state chunk is unconfirmed.
     pub(crate) fn has_chunk(&self) -> bool {
         self.chunks > 0
     }
@@ -138,7 +138,7 @@ impl Stream {
         if items.is_empty() {
             return None;
         }
-        Some((OpNum(self.acked.0 + 1), items))
+        Some((OpNum(self.confirmed.0 + 1), items))
     }
 
     /// Records the call id of the forward just sent.
@@ -158,17 +158,17 @@ impl Stream {
 
     /// Dequeues the items up to and including `up_to`.
     pub(crate) fn on_ack(&mut self, now: Time, up_to: OpNum) -> AckResult {
-        if up_to < self.acked || up_to > self.last() {
+        if up_to < self.confirmed || up_to > self.last() {
             return AckResult::Invalid;
         }
 
-        while self.acked < up_to {
+        while self.confirmed < up_to {
             let Some(item) = self.queue.pop_front() else { break };
             self.bytes -= item.size();
             if item.is_chunk() {
                 self.chunks -= 1;
             }
-            self.acked.0 += 1;
+            self.confirmed.0 += 1;
             self.last_progress = now;
         }
         AckResult::Valid

@@ -1,4 +1,4 @@
-//! The replication stream, the primary's queue for its backup: batching, acknowledgments and
+//! The replication stream, the primary's queue for its backup: batching, confirmations and
 //! timeouts.
 
 use std::time::Duration;
@@ -41,7 +41,7 @@ fn batch_item_count_is_bounded() {
 }
 
 #[test]
-fn next_batch_starts_after_acked_op_num() {
+fn next_batch_starts_after_confirmed_op_num() {
     let mut stream = queue((0..MAX_BATCH_ITEMS + 5).map(|_| StreamItem::Probe));
     stream.next_batch();
     stream.on_sent(CallId(1));
@@ -74,10 +74,10 @@ fn ack_outside_queue_is_invalid() {
     let mut stream = queue([StreamItem::Probe, item(10), item(20)]);
     let initial_bytes = stream.bytes();
     assert_eq!(stream.on_ack(Time::ZERO, OpNum(2)), AckResult::Valid);
-    assert_eq!((stream.acked(), stream.last()), (OpNum(2), OpNum(3)));
+    assert_eq!((stream.confirmed(), stream.last()), (OpNum(2), OpNum(3)));
     for invalid in [0, 1, 4, u64::MAX] {
         assert_eq!(stream.on_ack(Time::ZERO, OpNum(invalid)), AckResult::Invalid);
-        assert_eq!((stream.acked(), stream.last()), (OpNum(2), OpNum(3)));
+        assert_eq!((stream.confirmed(), stream.last()), (OpNum(2), OpNum(3)));
     }
     assert_eq!(stream.on_ack(Time::ZERO, OpNum(2)), AckResult::Valid, "a duplicate is valid");
     assert!(stream.bytes() < initial_bytes);
@@ -96,7 +96,7 @@ fn finish_call_matches_only_call_in_flight() {
     }
     assert!(stream.finish_call(CallId(7)) && !stream.has_call_in_flight());
     assert!(!stream.finish_call(CallId(7)), "the call has already finished");
-    assert!(stream.has_unsent(), "unacknowledged items are resent");
+    assert!(stream.has_unsent(), "unconfirmed items are resent");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn stream_times_out_without_progress() {
     stream.on_ack(at(5_900), OpNum(1));
     assert!(!stream.has_timed_out(at(5_900 + timeout)));
     assert!(stream.has_timed_out(at(5_901 + timeout)));
-    // A duplicate acknowledgment does not.
+    // A duplicate confirmation does not.
     stream.on_ack(at(6_500), OpNum(1));
     assert!(stream.has_timed_out(at(5_901 + timeout)));
     stream.on_ack(at(7_000), OpNum(2));

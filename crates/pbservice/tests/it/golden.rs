@@ -122,7 +122,7 @@ fn status() -> NodeStatus {
         bytes: 2,
         sessions: 3,
         last: OpNum(300),
-        acked: OpNum(4),
+        confirmed: OpNum(4),
         is_disk_stalled: false,
         is_full: true,
     };

@@ -172,7 +172,7 @@ impl Harness {
         self.reply_to(request_id).expect("the reply must not wait")
     }
 
-    /// Delivers `forward` over a connection from `peer`. Returns the acknowledged op number.
+    /// Delivers `forward` over a connection from `peer`. Returns the confirmed op number.
     fn deliver_forward(
         &mut self,
         peer: Option<NodeId>,
@@ -213,7 +213,7 @@ impl Harness {
         self.run_until_idle();
     }
 
-    /// Acknowledges forwards until the primary sends no more.
+    /// Confirms forwards until the primary sends no more.
     fn ack_all_forwards(&mut self) {
         while !self.forwards.is_empty() {
             let (call, forward) = self.take_forward();
@@ -302,9 +302,7 @@ fn add_backup(mut harness: Harness) -> Harness {
         harness.ack_all_forwards();
     });
     let last = harness.core().last_op_num();
-    simulator::event!(
-        "n2 is the backup of view 2, and has acknowledged the last chunk at {last:?}"
-    );
+    simulator::event!("n2 is the backup of view 2, and has confirmed the last chunk at {last:?}");
     assert!(harness.core().is_backup_initialized());
     harness
 }

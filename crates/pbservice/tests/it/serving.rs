@@ -167,7 +167,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
         longest = longest.max(start.elapsed());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // A backup that has acknowledged nothing does not delay clients.
+    // A backup that has confirmed nothing does not delay clients.
     assert!(longest < Duration::from_millis(100), "maximum latency: {longest:?}");
     let view_changes = cluster.view_status().await.view.number.0 - first;
     assert!(view_changes < 20, "{view_changes} view changes in twenty seconds");

@@ -147,7 +147,7 @@ fn new_view_resets_state_and_stream() {
     backup.deliver_view(view(3, &[member(1), member(2)]));
     assert!(backup.core().state().is_empty() && !backup.core().state().is_complete());
     assert_eq!(backup.core().last_op_num(), OpNum(0));
-    assert_eq!(backup.core().acked_op_num(), OpNum(0));
+    assert_eq!(backup.core().confirmed_op_num(), OpNum(0));
     let forward = |first, items| ForwardBatch { view: ViewNum(3), from: member(1), first, items };
     // Op numbers do not carry over from the previous view.
     let continuation = forward(OpNum(6), vec![apply_item(2, put("k", "w"))]);

@@ -116,7 +116,7 @@ struct Workload {
     harness: Harness,
     history: StateHistory,
     /// Each command's sequence number, keyed by the last LSN that the command wrote.
-    acked: BTreeMap<Lsn, u64>,
+    acknowledged: BTreeMap<Lsn, u64>,
 }
 
 /// Runs random commands on a primary without a backup.
@@ -124,7 +124,7 @@ fn run_workload(seed: u64, operations: u64) -> Workload {
     let mut rng = Rng::new(seed);
     let mut harness = Harness::durable(member(1), CHECKPOINT_BYTES, Vec::new());
     let mut history = StateHistory::new(&harness);
-    let mut acked = BTreeMap::new();
+    let mut acknowledged = BTreeMap::new();
 
     harness.deliver_view(view(1, &[member(1)]));
     history.record(&harness);
@@ -138,9 +138,9 @@ fn run_workload(seed: u64, operations: u64) -> Workload {
             Ok(ClientReply::Applied(Response::Written | Response::Deleted(_)))
         ));
         history.record(&harness);
-        acked.insert(harness.disk.last().expect("a record").0, seq);
+        acknowledged.insert(harness.disk.last().expect("a record").0, seq);
     }
-    Workload { harness, history, acked }
+    Workload { harness, history, acknowledged }
 }
 
 /// `log_items` takes checkpoints of the state that it is given, and checks whether that is complete.
@@ -163,11 +163,11 @@ fn backup_applies_items_before_it_logs_them() {
 fn every_primary_log_prefix_recovers_matching_state() {
     let mut records = 0;
     let is_split = simulator::seeds(6, |seed| {
-        let Workload { harness, history, acked } = run_workload(seed, 250);
+        let Workload { harness, history, acknowledged } = run_workload(seed, 250);
         assert_every_prefix_recovers(&harness, &history);
 
         // After a restart, a retry of the last acknowledged command is detected.
-        for (up_to, seq) in acked {
+        for (up_to, seq) in acknowledged {
             let restarted =
                 Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&harness, up_to));
             let status = restarted.core().state().classify(SessionId::lowest(1), SeqNum(seq));

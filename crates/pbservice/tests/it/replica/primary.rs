@@ -17,7 +17,7 @@ fn ack(up_to: u64) -> ForwardAck {
 fn primary_without_backup_waits_for_nothing() {
     let mut primary = lone_primary();
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
-    assert_eq!(primary.core().last_op_num(), OpNum(0), "no backup would acknowledge a probe");
+    assert_eq!(primary.core().last_op_num(), OpNum(0), "no backup would confirm a probe");
     assert!(primary.last_ping().is_backup_initialized, "the view must be acknowledged at once");
 }
 
@@ -44,7 +44,7 @@ fn view_is_acknowledged_exactly_when_the_backup_has_the_last_chunk() {
 }
 
 #[test]
-fn acknowledgment_beyond_the_last_chunk_finishes_the_transfer() {
+fn confirmation_beyond_the_last_chunk_finishes_the_transfer() {
     let mut primary = lone_primary();
     primary.deliver_view(view(2, &[member(1), member(2)]));
     let (call, _) = primary.take_forward();
@@ -70,7 +70,7 @@ fn write_is_answered_exactly_when_the_backup_has_it() {
     assert_eq!(answered(&primary), [true; 3]);
 }
 
-/// The backup may have been promoted since it acknowledged an earlier forward.
+/// The backup may have been promoted since it confirmed an earlier forward.
 #[test]
 fn get_waits_for_forward_sent_after_it() {
     let mut primary = paired_primary();
@@ -95,7 +95,7 @@ fn replies_wait_for_backup_ack() {
     let all = [write, retry, stale, read, open];
     assert!(all.iter().all(|id| primary.reply_to(*id).is_none()));
 
-    // The first forward carries only the write, so its acknowledgment releases no other reply.
+    // The first forward carries only the write, so its confirmation releases no other reply.
     let (call, forward) = primary.take_forward();
     assert_eq!(forward.items.len(), 1);
     primary
@@ -148,7 +148,7 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
     let read = primary.send(get("k"));
     assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
 
-    // The put is acknowledged, but the last chunk is not.
+    // The put is confirmed, but the last chunk is not.
     primary.deliver_forward_reply(call, Ok(ack(3)));
     assert!(!primary.core().is_backup_initialized());
     let (call, forward) = primary.take_forward();
@@ -236,10 +236,10 @@ fn other_error_is_retried_after_backoff() {
 
 #[test]
 fn out_of_range_ack_is_ignored() {
-    // Only op numbers 3 (already acknowledged) and 4 (the put) would be valid.
+    // Only op numbers 3 (already confirmed) and 4 (the put) would be valid.
     for up_to in [6, 99, u64::MAX, 0, 2] {
         let mut primary = paired_primary();
-        let acked = primary.core().acked_op_num();
+        let confirmed = primary.core().confirmed_op_num();
         let write = primary.send(submit(1, put("k", "v")));
         let (call, forward) = primary.take_forward();
         assert_eq!(forward.first, OpNum(4), "the transfer took three op numbers");
@@ -247,8 +247,8 @@ fn out_of_range_ack_is_ignored() {
         primary.deliver_forward_reply(call, Ok(ack(up_to)));
         primary.assert_ignored(&[Ignored::InvalidAck]);
         assert_eq!(primary.reply_to(write), None);
-        assert_eq!(primary.core().acked_op_num(), acked);
-        // The forward is retried, and a valid acknowledgment completes the write.
+        assert_eq!(primary.core().confirmed_op_num(), confirmed);
+        // The forward is retried, and a valid confirmation completes the write.
         primary.advance(FORWARD_BACKOFF);
         primary.ack_all_forwards();
         assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
@@ -263,7 +263,7 @@ fn reply_of_wrong_view_or_type_is_ignored() {
     primary.take_ignored();
 
     primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(1), up_to: forward.first }));
-    assert_eq!(primary.reply_to(write), None, "the acknowledgment is of view 1");
+    assert_eq!(primary.reply_to(write), None, "the confirmation is of view 1");
     primary.assert_ignored(&[Ignored::StaleReply]);
 
     primary.advance(FORWARD_BACKOFF);

@@ -315,7 +315,7 @@ fn replicas_are_equal_after_lossy_appends() {
     });
 }
 
-/// Crashes a random server periodically. It waits for an acknowledged backup first, because
+/// Crashes a random server periodically. It waits for an initialized backup first, because
 /// in-memory servers could otherwise lose data.
 struct CrashInjector {
     rng: Rng,

@@ -206,7 +206,7 @@ impl SystemUnderTest for PbStore {
                 format!(
                     "{:?} {:?} {:?}",
                     server.view(),
-                    (server.last_op_num(), server.acked_op_num()),
+                    (server.last_op_num(), server.confirmed_op_num()),
                     server.state()
                 )
             }
@@ -241,7 +241,7 @@ impl SystemUnderTest for PbStore {
                     .member()
                     .map_or("an unregistered server".into(), |member| member.to_string());
                 let last = server.last_op_num();
-                let forwarded = server.acked_op_num();
+                let forwarded = server.confirmed_op_num();
                 let completeness =
                     if server.state().is_complete() { "complete" } else { "incomplete" };
                 format!(
@@ -384,7 +384,7 @@ fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica
         .collect();
 
     if !state.is_acknowledged || (state.view.backup.is_none() && servers.len() > 1) {
-        return Err(format!("{} has no acknowledged backup", state.view));
+        return Err(format!("{} has no initialized backup", state.view));
     }
 
     let find = |expected: &Option<viewservice::MemberAddr>| {
@@ -412,10 +412,10 @@ fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica
     Ok(primary)
 }
 
-/// Checks that `backup` has acknowledged the whole stream, and has the state of `primary`.
+/// Checks that `backup` has confirmed the whole stream, and has the state of `primary`.
 fn check_caught_up(primary: &Replica, backup: &Replica) -> CheckResult {
     let last = primary.last_op_num();
-    if primary.acked_op_num() != last || backup.last_op_num() != last {
+    if primary.confirmed_op_num() != last || backup.last_op_num() != last {
         return Err("the backup has not caught up".into());
     }
     if backup.state() != primary.state() {

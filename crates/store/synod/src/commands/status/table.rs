@@ -40,7 +40,7 @@ const GROUP_COLUMNS: Columns =
     Columns { always: "GROUP NODE ROLE STATE BEHIND CONTACT ADDRESS", ..REPLICA_COLUMNS };
 const PB_COLUMNS: Columns = Columns {
     always: "NODE ROLE VIEW KEYS BYTES LAST-PING ADDRESS",
-    verbose: "INCARNATION SESSIONS LAST ACKED SYNCS",
+    verbose: "INCARNATION SESSIONS LAST CONFIRMED SYNCS",
 };
 
 pub(super) fn print(
@@ -172,7 +172,7 @@ impl Table {
                     let syncs = log.as_ref().map_or(0, |log| log.syncs);
                     (
                         row![role, server.view.number, server.keys, server.bytes],
-                        row![server.sessions, server.last.0, server.acked.0, syncs],
+                        row![server.sessions, server.last.0, server.confirmed.0, syncs],
                     )
                 }
             };

@@ -36,8 +36,8 @@ struct ObservedServer {
     role: ServerRole,
     /// The last op number of the server's stream.
     last_op_num: OpNum,
-    /// The last op number that the server's backup has acknowledged.
-    acked_op_num: OpNum,
+    /// The last op number that the server's backup has confirmed.
+    confirmed_op_num: OpNum,
     /// The latest view in which the server was the backup, and so received a state transfer.
     last_backup_view: ViewNum,
 }
@@ -168,7 +168,7 @@ impl PbChecker {
         Ok(())
     }
 
-    /// Checks that the stream prefix that a backup acknowledges is durable there.
+    /// Checks that the stream prefix that a backup confirms is durable there.
     pub(super) fn check_forward_reply(
         &mut self,
         node: NodeId,
@@ -188,7 +188,7 @@ impl PbChecker {
             && lacks_request(state, session, seq)
         {
             return Err(format!(
-                "durability: {node} acknowledged op number {} of view {}, which its disk lacks",
+                "durability: {node} confirmed op number {} of view {}, which its disk lacks",
                 ack.up_to.0, ack.view
             ));
         }
@@ -255,13 +255,13 @@ impl PbChecker {
             view: number,
             role,
             last_op_num: server.last_op_num(),
-            acked_op_num: server.acked_op_num(),
+            confirmed_op_num: server.confirmed_op_num(),
             last_backup_view,
         };
         let has_advanced = before.is_none_or(|old| {
             old.view != number
                 || old.last_op_num != observed.last_op_num
-                || old.acked_op_num != observed.acked_op_num
+                || old.confirmed_op_num != observed.confirmed_op_num
         });
         self.servers.insert(node, observed);
 

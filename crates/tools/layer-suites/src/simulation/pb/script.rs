@@ -90,7 +90,7 @@ impl PbCluster {
 
     /// Waits until the backup could take over, and returns the primary and the backup.
     pub fn wait_until_paired(&mut self, timeout: Duration) -> (u16, u16) {
-        self.wait_until(timeout, "an acknowledged backup", Self::is_paired);
+        self.wait_until(timeout, "an initialized backup", Self::is_paired);
         self.primary_and_backup()
     }
 

@@ -95,7 +95,7 @@ impl Streams {
 }
 
 pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult {
-    let items = server.last_op_num().0 - server.acked_op_num().0;
+    let items = server.last_op_num().0 - server.confirmed_op_num().0;
     let queued = server.memory_bytes() - server.state().bytes();
     if items > MAX_QUEUE_ITEMS as u64 + SLACK_ITEMS {
         return Err(format!("bounded queues: {node} has {items} items queued"));
