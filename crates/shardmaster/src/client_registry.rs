@@ -1,6 +1,6 @@
 //! Client ids and their expiry.
 //!
-//! A group caches a client's responses until the client acknowledges them, which a crashed client
+//! A group stores a client's responses until the client closes their requests, which a crashed client
 //! never does. Every id therefore expires after a fixed time, and a running client takes a new one
 //! after half of that time. Ids are issued in order, so one number tells which have expired. A
 //! group that has logged this number refuses all lower ids and drops their responses.

@@ -21,7 +21,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     init_dir(&dir, random_disk_id(), NODE, &Config::small())?;
 
     write(&dir)?;
-    println!("on disk:       {:?}", verify_dir(&dir)?.verdict);
+    println!("on disk:       {:?}", verify_dir(&dir)?.integrity);
     recover(&dir)?;
 
     std::fs::remove_dir_all(&dir)?;

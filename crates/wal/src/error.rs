@@ -89,9 +89,9 @@ pub enum OpenError {
         /// Version that this build reads.
         supported: u32,
     },
-    /// Acknowledged records are corrupt or missing. The log was not truncated.
+    /// Durable records are corrupt or missing. The log was not truncated.
     #[error(
-        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, and replace the node; do not start it from an older copy"
+        "durable data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, and replace the node; do not start it from an older copy"
     )]
     Corrupt {
         /// Data directory.

@@ -1,4 +1,4 @@
-//! The on-disk format of segments and records.
+//! The on-disk format of segments and frames.
 //!
 //! Integers are little-endian. The encoding is written by hand so that no dependency can change it,
 //! and a golden file pins it. A record's header and padded payload form a *frame*.
@@ -14,14 +14,14 @@
 
 use protocol::{DiskId, NodeId};
 
-/// Format version of segments and records.
+/// Format version of segments and frames.
 pub const VERSION: u32 = 2;
 
 /// Length of a segment header in bytes. It fills a page, so that writing a frame never rewrites it.
 pub const SEGMENT_HEADER_LEN: usize = 4096;
 
-/// Length of a record header in bytes.
-pub const RECORD_HEADER_LEN: usize = 56;
+/// Length of a frame header in bytes.
+pub const FRAME_HEADER_LEN: usize = 56;
 
 /// Maximum payload length of a record in bytes.
 pub const MAX_RECORD_LEN: usize = 16 << 20;
@@ -32,9 +32,9 @@ pub(crate) const MAX_COUNTER: u64 = 1 << 62;
 
 pub(crate) const MAGIC: [u8; 8] = *b"SYNODWAL";
 
-/// The type of a record.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RecordKind {
+pub(crate) enum FrameKind {
     /// Carries the payload of the record `lsn`.
     Data = 1,
     /// Truncates the records below `lsn`.
@@ -43,7 +43,7 @@ pub(crate) enum RecordKind {
     Mark = 3,
 }
 
-/// The header of a record, with these byte offsets:
+/// The header of a frame, with these byte offsets:
 ///
 /// ```text
 ///  0 u32 checksum of bytes 4..56   12 u8 kind, 13..20 zero   32 u64 frame_number
@@ -51,20 +51,20 @@ pub(crate) enum RecordKind {
 ///  8 u32 len                       24 u64 lsn                48 u64 durable_mark
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RecordHeader {
+pub(crate) struct FrameHeader {
     /// Checksum of the payload and its padding.
     pub(crate) payload_crc: u32,
     /// Payload length in bytes, without padding.
     pub(crate) len: u32,
-    pub(crate) kind: RecordKind,
-    /// Header checksum of the previous record.
+    pub(crate) kind: FrameKind,
+    /// Header checksum of the previous frame.
     pub(crate) prev_checksum: u32,
     /// The meaning depends on `kind`. Zero in a mark.
     pub(crate) lsn: u64,
     /// Counts the frames of all kinds, from 1.
     pub(crate) frame_number: u64,
     pub(crate) segment: u64,
-    /// Highest frame number that was synced when this record was written.
+    /// Highest frame number that was synced when this frame was written.
     pub(crate) durable_mark: u64,
 }
 
@@ -85,11 +85,11 @@ fn write_field(bytes: &mut [u8], offset: usize, value: &[u8]) {
     bytes[offset..offset + value.len()].copy_from_slice(value);
 }
 
-impl RecordHeader {
-    /// Encodes the header at the start of `buffer`. Returns its checksum, the next record's
+impl FrameHeader {
+    /// Encodes the header at the start of `buffer`. Returns its checksum, the next frame's
     /// `prev_checksum`.
     pub(crate) fn encode(&self, buffer: &mut [u8]) -> u32 {
-        let buffer = &mut buffer[..RECORD_HEADER_LEN];
+        let buffer = &mut buffer[..FRAME_HEADER_LEN];
         buffer.fill(0);
         write_field(buffer, 4, &self.payload_crc.to_le_bytes());
         write_field(buffer, 8, &self.len.to_le_bytes());
@@ -108,12 +108,12 @@ impl RecordHeader {
     /// Returns the header at the start of `bytes` and its checksum, if it is valid. Does not check
     /// the payload.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, u32)> {
-        let bytes = bytes.get(..RECORD_HEADER_LEN)?;
+        let bytes = bytes.get(..FRAME_HEADER_LEN)?;
         let crc = u32_at(bytes, 0);
         let kind = match bytes[12] {
-            1 => RecordKind::Data,
-            2 => RecordKind::Truncate,
-            3 => RecordKind::Mark,
+            1 => FrameKind::Data,
+            2 => FrameKind::Truncate,
+            3 => FrameKind::Mark,
             _ => return None,
         };
         if crc != crc32c::crc32c(&bytes[4..]) {
@@ -139,21 +139,21 @@ impl RecordHeader {
 
     /// Returns the length of the header and padded payload in bytes.
     pub(crate) fn frame_len(&self) -> usize {
-        RECORD_HEADER_LEN + padded_len(self.len as usize)
+        FRAME_HEADER_LEN + padded_len(self.len as usize)
     }
 }
 
-/// Reads a record header's segment number without validation, as a cheap filter before decoding.
+/// Reads a frame header's segment number without validation, as a cheap filter before decoding.
 pub(crate) fn peek_segment_number(bytes: &[u8]) -> u64 {
     u64_at(bytes, 40)
 }
 
-/// Reads a record header's payload length without validation.
+/// Reads a frame header's payload length without validation.
 pub(crate) fn peek_payload_len(bytes: &[u8]) -> u32 {
     u32_at(bytes, 8)
 }
 
-/// Sets the payload length of a record header that the writer has yet to complete.
+/// Sets the payload length of a frame header that the writer has yet to complete.
 pub(crate) fn set_payload_len(bytes: &mut [u8], len: u32) {
     write_field(bytes, 8, &len.to_le_bytes());
 }
@@ -180,7 +180,7 @@ pub(crate) struct SegmentHeader {
     /// Number of the first frame. If an older segment has frames from this number on, recovery
     /// ignores them.
     pub(crate) first_frame: u64,
-    /// Header checksum of the record before `first_frame`.
+    /// Header checksum of the frame before `first_frame`.
     pub(crate) prev_checksum: u32,
     pub(crate) incarnation: u64,
     /// Preallocated and synced file length in bytes, or zero if not recorded.
@@ -285,7 +285,7 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     digits.parse().ok()
 }
 
-/// Returns whether `bytes` start with a possibly torn record header with the given fields.
+/// Returns whether `bytes` start with a possibly torn frame header with the given fields.
 ///
 /// Two of the three must match, because stale data in a recycled file can match one by chance.
 pub(crate) fn was_written_for(

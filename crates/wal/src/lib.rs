@@ -108,7 +108,7 @@ pub mod directory {
 pub mod internals {
     pub use crate::config::{IDLE_MARK_DELAY_MS, MIN_SEGMENT_BYTES};
     pub use crate::production::inspect::{inspect, inspect_dir, read_records, verify};
-    pub use crate::scan::{InspectedRecord, RecordBody};
+    pub use crate::scan::{FrameBody, InspectedFrame};
     #[cfg(feature = "testing")]
     pub use crate::testing::sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, Trace};
 }

@@ -15,7 +15,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounde
 use protocol::{Log, Lsn, NodeId};
 
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
-use crate::format::{MAX_RECORD_LEN, RECORD_HEADER_LEN, padded_len, set_payload_len};
+use crate::format::{FRAME_HEADER_LEN, MAX_RECORD_LEN, padded_len, set_payload_len};
 use crate::production::identity::DiskIdentity;
 use crate::production::space::{SPACE_INTERVAL, Space};
 use crate::scan::Recovered;
@@ -51,7 +51,7 @@ impl FileLog {
     ///
     /// # Errors
     ///
-    /// [`OpenError::Corrupt`] if acknowledged records are corrupt or missing. The whole log is
+    /// [`OpenError::Corrupt`] if durable records are corrupt or missing. The whole log is
     /// verified before anything is written.
     pub fn open(
         disk: Arc<dyn Disk>,
@@ -195,10 +195,10 @@ impl Log for FileLog {
 
         // Set only the header's length field. The writer fills in the rest.
         let start = self.frames.len();
-        self.frames.extend_from_slice(&[0; RECORD_HEADER_LEN]);
+        self.frames.extend_from_slice(&[0; FRAME_HEADER_LEN]);
         set_payload_len(&mut self.frames[start..], record.len() as u32);
         self.frames.extend_from_slice(record);
-        self.frames.resize(start + RECORD_HEADER_LEN + padded_len(record.len()), 0);
+        self.frames.resize(start + FRAME_HEADER_LEN + padded_len(record.len()), 0);
     }
 
     fn submit(&mut self) {

@@ -9,7 +9,7 @@ use std::io;
 use std::mem;
 use std::sync::Arc;
 
-use crate::format::{RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_name};
+use crate::format::{FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_name};
 use crate::production::identity::DiskIdentity;
 use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
 use crate::scan::{Recovered, Scan, ScannedSegment};
@@ -168,7 +168,7 @@ fn open_segments(
 }
 
 impl Writer {
-    /// Writes `frames`, the records of the old last segment, into the empty segment `copy`, and
+    /// Writes `frames`, the contents of the old last segment, into the empty segment `copy`, and
     /// makes `copy` the current segment.
     fn write_copy(&mut self, copy: LiveSegment, frames: &mut [u8]) -> io::Result<()> {
         let mut header = self.segment_header(copy.number, copy.len);
@@ -192,14 +192,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Re-encodes the record headers for segment `number`. Frame numbers, durable marks and payloads
+    /// Re-encodes the frame headers for segment `number`. Frame numbers, durable marks and payloads
     /// stay the same.
     fn rewrite_headers(&mut self, number: u64, frames: &mut [u8]) {
         let mut offset = 0;
         while offset < frames.len() {
-            let (old, _) = RecordHeader::decode(&frames[offset..]).expect("the scan verified it");
+            let (old, _) = FrameHeader::decode(&frames[offset..]).expect("the scan verified it");
             self.last_frame += 1;
-            let header = RecordHeader { segment: number, prev_checksum: self.prev_checksum, ..old };
+            let header = FrameHeader { segment: number, prev_checksum: self.prev_checksum, ..old };
             self.prev_checksum = header.encode(&mut frames[offset..]);
             offset += header.frame_len();
         }

@@ -1,9 +1,18 @@
 //! Reads a log without modifying it, and distinguishes a torn tail from corruption.
 //!
-//! Every record has a *frame number*, and carries the *durable mark*: the highest frame number that
-//! was synced when the record was written. An invalid record that a later durable mark covers may
-//! have been acknowledged, so it is corruption. Otherwise it is a *torn tail*, part of a last batch
-//! that a crash interrupted, and is dropped.
+//! A *frame* holds one record of the log's user, a truncation, or only a mark. Every frame has a
+//! *frame number*, and carries the *durable mark*: the highest frame number that was synced when the
+//! frame was written. Only records have an LSN:
+//!
+//! | frame number | contents | LSN | durable mark |
+//! |---|---|---|---|
+//! | 1 | the record `a` | 1 | 0 |
+//! | 2 | only a mark | | 1 |
+//! | 3 | the record `b` | 2 | 2 |
+//!
+//! An invalid frame that a later durable mark covers has been durable, so it is corruption. That holds
+//! for frames 1 and 2 here. Any other invalid frame is a *torn tail*, part of a last batch that a crash
+//! may have interrupted, and is dropped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +21,7 @@ use protocol::Lsn;
 use crate::disk::read_file;
 use crate::error::Corruption;
 use crate::format::{
-    DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
+    DecodedHeader, FRAME_HEADER_LEN, FrameHeader, FrameKind, SEGMENT_HEADER_LEN, SegmentHeader,
     VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
 };
 use crate::production::identity::DiskIdentity;
@@ -39,12 +48,12 @@ pub(crate) struct Scan {
     /// Oldest first; never empty.
     pub(crate) segments: Vec<ScannedSegment>,
     pub(crate) records: ScannedRecords,
-    /// The concatenated frames of the valid records in the last segment.
+    /// The concatenated valid frames in the last segment.
     pub(crate) last_frames: Vec<u8>,
     /// Segment files that are preallocated or no longer needed.
     pub(crate) unused_files: Vec<String>,
     pub(crate) highest_segment: u64,
-    /// The place of a partially written record at the end of the log.
+    /// The place of a partially written frame at the end of the log.
     pub(crate) torn_tail: Option<TornTail>,
     /// Number of the last valid frame.
     pub(crate) last_frame: u64,
@@ -58,12 +67,12 @@ pub(crate) struct TornTail {
     pub(crate) offset: usize,
 }
 
-/// A callback for each valid record, in log order.
-pub(crate) type Visitor<'a> = &'a mut dyn FnMut(&InspectedRecord<'_>);
+/// A callback for each valid frame, in log order.
+pub(crate) type Visitor<'a> = &'a mut dyn FnMut(&InspectedFrame<'_>);
 
-/// The location of the next record to read in a segment.
+/// The location of the next frame to read in a segment.
 struct Cursor {
-    /// Header checksum of the previous record.
+    /// Header checksum of the previous frame.
     prev_checksum: u32,
     offset: usize,
     frame_number: u64,
@@ -75,7 +84,7 @@ impl Scan {
         Self::read_with_visitor(disk, identity, &mut |_| ())
     }
 
-    /// Reads the log, calling `visit` for each valid record.
+    /// Reads the log, calling `visit` for each valid frame.
     pub(crate) fn read_with_visitor(
         disk: &dyn Disk,
         identity: &DiskIdentity,
@@ -123,7 +132,7 @@ impl Scan {
         }
     }
 
-    /// Reads the records of one segment, and checks that they end where they should.
+    /// Reads the frames of one segment, and checks that they end where they should.
     ///
     /// `bytes` is the whole file `name`. `next` is the header of the following segment, or `None`
     /// if this segment is the last.
@@ -149,10 +158,10 @@ impl Scan {
         self.durable_mark = header.durable_mark;
 
         let end_frame = next.map(|next| next.first_frame);
-        let cursor = self.scan_records(bytes, name, header.segment, start, end_frame, visit)?;
+        let cursor = self.scan_frames(bytes, name, header.segment, start, end_frame, visit)?;
         self.last_frame = cursor.frame_number - 1;
 
-        // The writer begins a segment only after it has synced all earlier records. So only the last
+        // The writer begins a segment only after it has synced all earlier frames. So only the last
         // segment can have a torn tail.
         match next {
             Some(next) => check_finished_segment(bytes, name, &cursor, next)?,
@@ -167,9 +176,9 @@ impl Scan {
         Ok(())
     }
 
-    /// Reads the records of `segment` from `cursor` on, and returns the place after the last of them.
-    /// Stops at the first invalid record, or at `end_frame`, where the next segment takes over.
-    fn scan_records(
+    /// Reads the frames of `segment` from `cursor` on, and returns the place after the last of them.
+    /// Stops at the first invalid frame, or at `end_frame`, where the next segment takes over.
+    fn scan_frames(
         &mut self,
         bytes: &[u8],
         name: &str,
@@ -179,20 +188,20 @@ impl Scan {
         visit: Visitor<'_>,
     ) -> Result<Cursor, Corruption> {
         while Some(cursor.frame_number) != end_frame {
-            let expected = ExpectedRecord {
+            let expected = ExpectedFrame {
                 segment,
                 frame_number: cursor.frame_number,
                 prev_checksum: cursor.prev_checksum,
             };
-            let Some((header, checksum)) = verify_record(&bytes[cursor.offset..], &expected) else {
+            let Some((header, checksum)) = verify_frame(&bytes[cursor.offset..], &expected) else {
                 break;
             };
 
-            let payload = &bytes[cursor.offset + RECORD_HEADER_LEN..][..header.len as usize];
+            let payload = &bytes[cursor.offset + FRAME_HEADER_LEN..][..header.len as usize];
             let Some(body) = self.records.apply(&header, payload) else {
                 return Err(corruption_at(name, bytes, &cursor, "records before it are missing"));
             };
-            visit(&InspectedRecord {
+            visit(&InspectedFrame {
                 file: name,
                 offset: cursor.offset as u64,
                 frame_number: header.frame_number,
@@ -210,16 +219,16 @@ impl Scan {
         Ok(cursor)
     }
 
-    /// Classifies the end of the last segment as clean, torn or corrupt, and extracts its records.
+    /// Classifies the end of the last segment as clean, torn or corrupt, and extracts its frames.
     ///
-    /// `bytes` is the whole file, and its valid records end at `cursor`. They become `last_frames`.
-    /// The rest is either unused space or a torn record. Sets `torn_tail` in the second case, which
+    /// `bytes` is the whole file, and its valid frames end at `cursor`. They become `last_frames`.
+    /// The rest is either unused space or a torn frame. Sets `torn_tail` in the second case, which
     /// [`was_written_for`] recognizes.
     ///
     /// # Errors
     ///
-    /// The [`corruption_at`] the cursor, if a later record proves that its frame was durable. The
-    /// reason is "the record at byte N proves that it was durable".
+    /// The [`corruption_at`] the cursor, if a later frame proves that the cursor's frame was durable. The
+    /// reason is "the frame at byte N proves that it was durable".
     fn classify_tail(
         &mut self,
         bytes: &[u8],
@@ -230,7 +239,7 @@ impl Scan {
         if let Some(proof_offset) =
             find_durability_proof(bytes, cursor.offset, segment, cursor.frame_number)
         {
-            let reason = format!("the record at byte {proof_offset} proves that it was durable");
+            let reason = format!("the frame at byte {proof_offset} proves that it was durable");
             return Err(corruption_at(name, bytes, cursor, &reason));
         }
 
@@ -243,7 +252,7 @@ impl Scan {
         Ok(())
     }
 
-    /// Checks that the log has all records that are not truncated. A gap means an acknowledged record
+    /// Checks that the log has all records that are not truncated. A gap means a durable record
     /// was lost.
     fn check_no_gaps(&self, dir: &str) -> Result<(), OpenError> {
         let Some(lsn) = self.records.first_missing() else { return Ok(()) };
@@ -268,14 +277,14 @@ impl ScannedRecords {
 
     /// Applies a valid frame, and returns its contents. Returns `None` if it holds a record that is
     /// not the next one.
-    fn apply<'a>(&mut self, header: &RecordHeader, payload: &'a [u8]) -> Option<RecordBody<'a>> {
+    fn apply<'a>(&mut self, header: &FrameHeader, payload: &'a [u8]) -> Option<FrameBody<'a>> {
         match header.kind {
-            RecordKind::Mark => Some(RecordBody::Mark),
-            RecordKind::Truncate => {
+            FrameKind::Mark => Some(FrameBody::Mark),
+            FrameKind::Truncate => {
                 self.truncate_prefix(header.lsn);
-                Some(RecordBody::Truncate { first_needed: Lsn(header.lsn) })
+                Some(FrameBody::Truncate { first_needed: Lsn(header.lsn) })
             }
-            RecordKind::Data => {
+            FrameKind::Data => {
                 let lsn = header.lsn;
                 if lsn != self.next_lsn {
                     return None;
@@ -284,7 +293,7 @@ impl ScannedRecords {
                 if lsn >= self.first_needed {
                     self.payloads.push_back(payload.to_vec());
                 }
-                Some(RecordBody::Data { lsn: Lsn(lsn), payload })
+                Some(FrameBody::Data { lsn: Lsn(lsn), payload })
             }
         }
     }
@@ -314,19 +323,19 @@ impl ScannedRecords {
     }
 }
 
-/// Header fields that the next record must have. They rule out stale records in a recycled segment.
-struct ExpectedRecord {
+/// Header fields that the next frame must have. They rule out stale frames in a recycled segment.
+struct ExpectedFrame {
     segment: u64,
     frame_number: u64,
     prev_checksum: u32,
 }
 
-/// Returns the header of the record at the start of `bytes`, and the header's checksum.
+/// Returns the header of the frame at the start of `bytes`, and the header's checksum.
 ///
 /// Returns `None` unless the header is intact and matches `expected`, and `payload_crc` is the
 /// [`crc32c::crc32c`] of the padded payload. `bytes` may end anywhere.
-fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeader, u32)> {
-    let (header, checksum) = RecordHeader::decode(bytes)?;
+fn verify_frame(bytes: &[u8], expected: &ExpectedFrame) -> Option<(FrameHeader, u32)> {
+    let (header, checksum) = FrameHeader::decode(bytes)?;
     let is_expected = header.segment == expected.segment
         && header.frame_number == expected.frame_number
         && header.prev_checksum == expected.prev_checksum;
@@ -334,28 +343,28 @@ fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeade
         return None;
     }
 
-    let payload = bytes.get(RECORD_HEADER_LEN..header.frame_len())?;
+    let payload = bytes.get(FRAME_HEADER_LEN..header.frame_len())?;
     if crc32c::crc32c(payload) != header.payload_crc {
         return None;
     }
     Some((header, checksum))
 }
 
-/// Returns the offset of an intact record header of `segment`, at or after `from`, whose durable
-/// mark covers `frame_number`. The record's payload may be damaged.
+/// Returns the offset of an intact frame header of `segment`, at or after `from`, whose durable
+/// mark covers `frame_number`. The frame's payload may be damaged.
 ///
-/// Tries every 8-byte boundary, because an invalid record's length cannot be trusted.
+/// Tries every 8-byte boundary, because an invalid frame's length cannot be trusted.
 fn find_durability_proof(
     bytes: &[u8],
     from: usize,
     segment: u64,
     frame_number: u64,
 ) -> Option<usize> {
-    let last = bytes.len().checked_sub(RECORD_HEADER_LEN)?;
+    let last = bytes.len().checked_sub(FRAME_HEADER_LEN)?;
     for offset in (from..=last).step_by(8) {
         let candidate = &bytes[offset..];
         if peek_segment_number(candidate) == segment
-            && let Some((header, _)) = RecordHeader::decode(candidate)
+            && let Some((header, _)) = FrameHeader::decode(candidate)
             && header.frame_number > frame_number
             && header.durable_mark >= frame_number
         {
@@ -380,7 +389,7 @@ fn check_file_len(bytes: &[u8], name: &str, header: &SegmentHeader) -> Result<()
     Ok(())
 }
 
-/// Checks that the valid records of a segment, which end at `cursor`, are exactly the records that
+/// Checks that the valid frames of a segment, which end at `cursor`, are exactly the frames that
 /// the header of the `next` segment continues.
 fn check_finished_segment(
     bytes: &[u8],
@@ -389,7 +398,7 @@ fn check_finished_segment(
     next: &SegmentHeader,
 ) -> Result<(), Corruption> {
     if cursor.frame_number != next.first_frame {
-        return Err(corruption_at(name, bytes, cursor, "invalid record in a finished segment"));
+        return Err(corruption_at(name, bytes, cursor, "invalid frame in a finished segment"));
     }
     if cursor.prev_checksum != next.prev_checksum {
         let reason = "the checksum chain does not continue in the next segment";
@@ -400,8 +409,8 @@ fn check_finished_segment(
 
 /// Describes corruption at `cursor` in the file `name`. Names the record if its header is intact.
 fn corruption_at(name: &str, bytes: &[u8], cursor: &Cursor, reason: &str) -> Corruption {
-    let lsn = match RecordHeader::decode(&bytes[cursor.offset..]) {
-        Some((header, _)) if header.kind == RecordKind::Data => Some(Lsn(header.lsn)),
+    let lsn = match FrameHeader::decode(&bytes[cursor.offset..]) {
+        Some((header, _)) if header.kind == FrameKind::Data => Some(Lsn(header.lsn)),
         _ => None,
     };
     Corruption {
@@ -522,7 +531,7 @@ fn link_segments(disk: &dyn Disk, headers: &SegmentHeaders) -> Result<SegmentCha
     Ok(SegmentChain { live, proven })
 }
 
-/// Returns the highest durable mark of all intact record headers in the files of `segments`.
+/// Returns the highest durable mark of all intact frame headers in the files of `segments`.
 fn highest_durable_mark(
     disk: &dyn Disk,
     segments: impl Iterator<Item = u64>,
@@ -532,19 +541,19 @@ fn highest_durable_mark(
     for segment in segments {
         let file = segment_name(segment);
         let bytes = read_file(disk, &file).map_err(OpenError::io(&dir, format!("read {file}")))?;
-        for header in record_headers(&bytes, segment) {
+        for header in frame_headers(&bytes, segment) {
             highest = highest.max(ProvenMark { frame_number: header.durable_mark, segment });
         }
     }
     Ok(highest)
 }
 
-/// Returns every intact record header in `bytes` that was written for `segment`.
-fn record_headers(bytes: &[u8], segment: u64) -> impl Iterator<Item = RecordHeader> {
-    let candidates = bytes.windows(RECORD_HEADER_LEN).skip(SEGMENT_HEADER_LEN).step_by(8);
+/// Returns every intact frame header in `bytes` that was written for `segment`.
+fn frame_headers(bytes: &[u8], segment: u64) -> impl Iterator<Item = FrameHeader> {
+    let candidates = bytes.windows(FRAME_HEADER_LEN).skip(SEGMENT_HEADER_LEN).step_by(8);
     candidates
         .filter(move |candidate| peek_segment_number(candidate) == segment)
-        .filter_map(RecordHeader::decode)
+        .filter_map(FrameHeader::decode)
         .map(|(header, _)| header)
 }
 
@@ -573,24 +582,24 @@ impl Recovered {
     }
 }
 
-/// A valid record on disk, which may already be truncated.
+/// A valid frame on disk, which may already be truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InspectedRecord<'a> {
+pub struct InspectedFrame<'a> {
     /// The segment's file name.
     pub file: &'a str,
     /// Byte offset in the file.
     pub offset: u64,
     /// Counts the frames of all kinds, from 1.
     pub frame_number: u64,
-    /// Highest frame number that was synced when this record was written.
+    /// Highest frame number that was synced when this frame was written.
     pub durable_mark: u64,
-    /// Contents of the record.
-    pub body: RecordBody<'a>,
+    /// Contents of the frame.
+    pub body: FrameBody<'a>,
 }
 
-/// The contents of a record.
+/// The contents of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecordBody<'a> {
+pub enum FrameBody<'a> {
     /// A record that the log's user has appended.
     Data {
         /// Counts the appended records, from 1.
@@ -603,6 +612,6 @@ pub enum RecordBody<'a> {
         /// LSN of the first retained record.
         first_needed: Lsn,
     },
-    /// A record that only carries the durable mark.
+    /// A frame that only carries the durable mark.
     Mark,
 }

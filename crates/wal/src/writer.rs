@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::LOW_SPACE_SEGMENTS;
 use crate::format::{
-    RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, padded_len,
+    FRAME_HEADER_LEN, FrameHeader, FrameKind, SEGMENT_HEADER_LEN, SegmentHeader, padded_len,
     peek_payload_len, segment_name,
 };
 use crate::production::identity::DiskIdentity;
@@ -30,14 +30,14 @@ use crate::{Config, disk};
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;
 
-/// The frame of a record without a payload: only space for its header.
-const EMPTY_FRAME: [u8; RECORD_HEADER_LEN] = [0; RECORD_HEADER_LEN];
+/// A frame without a payload: only space for its header.
+const EMPTY_FRAME: [u8; FRAME_HEADER_LEN] = [0; FRAME_HEADER_LEN];
 
-/// The place and the first record header of a batch that was written.
+/// The place and the first frame header of a batch that was written.
 pub(crate) struct WrittenBatch {
     segment: u64,
     offset: u64,
-    first_header: [u8; RECORD_HEADER_LEN],
+    first_header: [u8; FRAME_HEADER_LEN],
 }
 
 /// The writer of one log.
@@ -58,11 +58,11 @@ pub(crate) struct Writer {
     pub(crate) pool: SegmentPool,
     /// Offset of the next write in the current segment.
     pub(crate) offset: usize,
-    /// Framed records that are not written yet.
+    /// Frames that are not written yet.
     pub(crate) buffer: Vec<u8>,
     /// Number of the last frame, which may still be in `buffer`.
     pub(crate) last_frame: u64,
-    /// Header checksum of the last record.
+    /// Header checksum of the last frame.
     pub(crate) prev_checksum: u32,
     /// The highest frame number that is synced.
     pub(crate) durable_mark: u64,
@@ -141,7 +141,7 @@ impl Writer {
         self.recent_batches.push(WrittenBatch {
             segment: self.current().number,
             offset: self.offset as u64,
-            first_header: *self.buffer.first_chunk().expect("a record begins with its header"),
+            first_header: *self.buffer.first_chunk().expect("a frame begins with its header"),
         });
 
         self.offset += self.buffer.len();
@@ -195,16 +195,16 @@ impl Writer {
 
     /// Buffers a frame that carries only the durable mark.
     fn buffer_mark(&mut self) -> io::Result<()> {
-        self.buffer_frame(RecordKind::Mark, 0, &EMPTY_FRAME)
+        self.buffer_frame(FrameKind::Mark, 0, &EMPTY_FRAME)
     }
 
     /// Assigns LSNs to submitted frames and buffers them.
     fn append(&mut self, frames: &[u8]) -> io::Result<()> {
         let mut remaining = frames;
         while !remaining.is_empty() {
-            let frame_len = RECORD_HEADER_LEN + padded_len(peek_payload_len(remaining) as usize);
+            let frame_len = FRAME_HEADER_LEN + padded_len(peek_payload_len(remaining) as usize);
             let (frame, following) = remaining.split_at(frame_len);
-            self.buffer_frame(RecordKind::Data, self.next_lsn, frame)?;
+            self.buffer_frame(FrameKind::Data, self.next_lsn, frame)?;
 
             // The record counts only now. If `buffer_frame` has flushed the earlier records to begin
             // a new segment, that flush must not report this record.
@@ -217,14 +217,14 @@ impl Writer {
 
     /// Completes a frame's header and buffers it, rotating first if the segment is full. The header
     /// must already hold the payload length.
-    fn buffer_frame(&mut self, kind: RecordKind, lsn: u64, frame: &[u8]) -> io::Result<()> {
+    fn buffer_frame(&mut self, kind: FrameKind, lsn: u64, frame: &[u8]) -> io::Result<()> {
         if self.offset + self.buffer.len() + frame.len() > self.current().len as usize {
             self.flush()?;
             self.rotate(frame.len())?;
         }
 
-        let header = RecordHeader {
-            payload_crc: crc32c::crc32c(&frame[RECORD_HEADER_LEN..]),
+        let header = FrameHeader {
+            payload_crc: crc32c::crc32c(&frame[FRAME_HEADER_LEN..]),
             len: peek_payload_len(frame),
             kind,
             prev_checksum: self.prev_checksum,
@@ -238,7 +238,7 @@ impl Writer {
         self.prev_checksum = header.encode(&mut self.buffer[start..]);
         self.last_frame += 1;
 
-        if kind != RecordKind::Mark {
+        if kind != FrameKind::Mark {
             self.needs_mark = true;
         }
         Ok(())
@@ -258,7 +258,7 @@ impl Writer {
     /// Buffers a `Truncate` frame if the latest truncation is not yet logged.
     fn buffer_truncation(&mut self) -> io::Result<()> {
         if self.logged_first_needed < self.first_needed {
-            self.buffer_frame(RecordKind::Truncate, self.first_needed, &EMPTY_FRAME)?;
+            self.buffer_frame(FrameKind::Truncate, self.first_needed, &EMPTY_FRAME)?;
             self.logged_first_needed = self.first_needed;
         }
         Ok(())
@@ -326,7 +326,7 @@ impl Writer {
             else {
                 continue;
             };
-            let mut found = [0; RECORD_HEADER_LEN];
+            let mut found = [0; FRAME_HEADER_LEN];
             match segment.file.read_at(batch.offset, &mut found) {
                 Ok(()) if found == batch.first_header => {}
                 Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),

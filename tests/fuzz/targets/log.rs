@@ -12,7 +12,7 @@ use protocol::{DiskId, Log, Lsn, NodeId};
 use wal::{
     Config, Disk, NodeStorage, SimDisk,
     directory::{CLUSTER_FILE, IDENTITY_FILE},
-    format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN},
+    format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN},
     internals::MIN_SEGMENT_BYTES,
 };
 
@@ -90,7 +90,7 @@ fn segment(short: &[u8], chain: &mut u32) -> Vec<u8> {
 
     let mut rest = &mut file[SEGMENT_HEADER_LEN..];
     // Byte 12 is the kind of a record, which is never 0.
-    while let Some(header) = rest.split_off_mut(..RECORD_HEADER_LEN)
+    while let Some(header) = rest.split_off_mut(..FRAME_HEADER_LEN)
         && header[12] != 0
     {
         let len = u32::from_le_bytes(header[8..12].try_into().unwrap()) as usize;

@@ -241,7 +241,7 @@ pub(crate) fn describe_damage(error: &OpenError) -> Option<String> {
             format!("the identity in {dir} is corrupt ({reason})")
         }
         E::Corrupt { dir, corruption } => {
-            format!("acknowledged data is corrupt in {dir} ({corruption})")
+            format!("durable data is corrupt in {dir} ({corruption})")
         }
         E::WrongOwner { dir, file, found, .. } => format!("{file} in {dir} belongs to {found}"),
         E::LogLost(_) => "a replica has lost its log".to_owned(),

@@ -7,15 +7,15 @@ use simulator::Golden;
 
 use crate::disk::read_file;
 use crate::format::{
-    DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
+    DecodedHeader, FRAME_HEADER_LEN, FrameHeader, FrameKind, SEGMENT_HEADER_LEN, SegmentHeader,
 };
 use crate::production::cluster_file::{CLUSTER_FILE, ClusterFile};
 use crate::production::identity::DiskIdentity;
 use crate::production::snapshots::{self, SnapshotStore};
 use crate::{Config, SimDisk, init};
 
-fn sample_record_header(kind: RecordKind, lsn: u64, payload: &[u8]) -> RecordHeader {
-    RecordHeader {
+fn sample_frame_header(kind: FrameKind, lsn: u64, payload: &[u8]) -> FrameHeader {
+    FrameHeader {
         payload_crc: crc32c::crc32c(payload),
         len: payload.len() as u32,
         kind,
@@ -32,26 +32,26 @@ fn sample_record_header(kind: RecordKind, lsn: u64, payload: &[u8]) -> RecordHea
 fn disk_format_matches_golden_bytes() {
     let mut golden = Golden::new("tests/golden/disk.txt");
     golden.section("the header of each kind of record");
-    let (name_of, all_names) = simulator::variants!(RecordKind:
-        "data" => RecordKind::Data,
-        "truncate" => RecordKind::Truncate,
-        "mark" => RecordKind::Mark,
+    let (name_of, all_names) = simulator::variants!(FrameKind:
+        "data" => FrameKind::Data,
+        "truncate" => FrameKind::Truncate,
+        "mark" => FrameKind::Mark,
     );
     let headers = [
-        sample_record_header(RecordKind::Data, 77, b"12345678"),
-        sample_record_header(RecordKind::Truncate, 78, b""),
-        sample_record_header(RecordKind::Mark, 0, b""),
+        sample_frame_header(FrameKind::Data, 77, b"12345678"),
+        sample_frame_header(FrameKind::Truncate, 78, b""),
+        sample_frame_header(FrameKind::Mark, 0, b""),
     ];
     assert_eq!(headers.iter().map(|header| name_of(&header.kind)).collect::<Vec<_>>(), all_names);
     for header in headers {
-        let mut bytes = [0xEE; RECORD_HEADER_LEN];
+        let mut bytes = [0xEE; FRAME_HEADER_LEN];
         let crc = header.encode(&mut bytes);
-        assert_eq!(RecordHeader::decode(&bytes), Some((header, crc)));
+        assert_eq!(FrameHeader::decode(&bytes), Some((header, crc)));
         golden.add(name_of(&header.kind), &bytes);
-        for bit in 0..RECORD_HEADER_LEN * 8 {
+        for bit in 0..FRAME_HEADER_LEN * 8 {
             let mut corrupted = bytes;
             corrupted[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(RecordHeader::decode(&corrupted), None, "bit {bit} went unnoticed");
+            assert_eq!(FrameHeader::decode(&corrupted), None, "bit {bit} went unnoticed");
         }
     }
     golden.section("the header of a segment");

@@ -13,7 +13,7 @@ use protocol::Lsn;
 
 use crate::error::Corruption;
 use crate::production::identity::DiskIdentity;
-use crate::scan::{InspectedRecord, Scan};
+use crate::scan::{InspectedFrame, Scan};
 use crate::{Disk, OpenError, RealDisk, Recovered};
 
 /// Maximum number of scans of a log that keeps changing.
@@ -22,13 +22,13 @@ const MAX_ATTEMPTS: usize = 20;
 /// Pause between scans.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The result of inspecting a log. If the log is corrupt, only `identity` and `verdict` are set.
+/// The result of inspecting a log. If the log is corrupt, only `identity` and `integrity` are set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
     /// Owner of the log.
     pub identity: DiskIdentity,
     /// Integrity of the log.
-    pub verdict: Integrity,
+    pub integrity: Integrity,
     /// Number of segments in use, including the current one.
     pub segments: usize,
     /// Number of segment files that are preallocated or no longer needed.
@@ -56,20 +56,20 @@ impl Inspection {
 /// The integrity of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Integrity {
-    /// Every record is valid.
+    /// Every frame is valid.
     Clean,
     /// The last batch was torn by a crash or is still being written. It was never reported durable.
     TornTail {
         /// The last segment's file name.
         file: String,
-        /// Byte offset of the first incomplete record.
+        /// Byte offset of the first incomplete frame.
         offset: u64,
     },
-    /// Acknowledged records are corrupt or missing.
+    /// Durable records are corrupt or missing.
     Corrupt(Corruption),
 }
 
-/// Scans the log on `disk` once, calling `visit` for each valid record. Holds all retained records
+/// Scans the log on `disk` once, calling `visit` for each valid frame. Holds all retained records
 /// in memory.
 ///
 /// # Errors
@@ -78,7 +78,7 @@ pub enum Integrity {
 /// [`Integrity`].
 pub fn inspect(
     disk: &dyn Disk,
-    visit: &mut dyn FnMut(&InspectedRecord<'_>),
+    visit: &mut dyn FnMut(&InspectedFrame<'_>),
 ) -> Result<Inspection, OpenError> {
     let identity = DiskIdentity::peek(disk)?;
     let scan = match Scan::read_with_visitor(disk, &identity, visit) {
@@ -86,7 +86,7 @@ pub fn inspect(
         Err(OpenError::Corrupt { corruption, .. }) => {
             return Ok(Inspection {
                 identity,
-                verdict: Integrity::Corrupt(corruption),
+                integrity: Integrity::Corrupt(corruption),
                 segments: 0,
                 unused_segments: 0,
                 last_frame: 0,
@@ -99,13 +99,13 @@ pub fn inspect(
         Err(error) => return Err(error),
     };
 
-    let verdict = match &scan.torn_tail {
+    let integrity = match &scan.torn_tail {
         Some(tail) => Integrity::TornTail { file: tail.file.clone(), offset: tail.offset as u64 },
         None => Integrity::Clean,
     };
     Ok(Inspection {
         identity,
-        verdict,
+        integrity,
         segments: scan.segments.len(),
         unused_segments: scan.unused_files.len(),
         last_frame: scan.last_frame,
@@ -118,14 +118,14 @@ pub fn inspect(
 
 /// Inspects the log in `dir`, which a running server may be writing.
 ///
-/// Calls `visit` once for each record, in log order, up to any corruption.
+/// Calls `visit` once for each frame, in log order, up to any corruption.
 ///
 /// # Errors
 ///
 /// Fails like [`inspect`], or if the log changes too fast for a consistent scan.
 pub fn inspect_dir(
     dir: &Path,
-    visit: &mut dyn FnMut(&InspectedRecord<'_>),
+    visit: &mut dyn FnMut(&InspectedFrame<'_>),
 ) -> Result<Inspection, OpenError> {
     let disk = RealDisk::read_only(dir);
     if !dir.is_dir() {
@@ -135,7 +135,7 @@ pub fn inspect_dir(
     let mut last_visited = 0;
     let mut previous_failure = None;
     for _ in 0..MAX_ATTEMPTS {
-        // A repeated scan begins with records that `visit` has already seen.
+        // A repeated scan begins with frames that `visit` has already seen.
         let result = inspect(&disk, &mut |entry| {
             if entry.frame_number > last_visited {
                 last_visited = entry.frame_number;
@@ -145,7 +145,7 @@ pub fn inspect_dir(
 
         // A failure counts only if the next scan finds the same failure.
         let failure = match &result {
-            Ok(Inspection { verdict: Integrity::Corrupt(corruption), .. }) => {
+            Ok(Inspection { integrity: Integrity::Corrupt(corruption), .. }) => {
                 corruption.to_string()
             }
             Ok(_) => return result,

@@ -61,7 +61,7 @@ fn missing_older_segment_is_corruption() {
             matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })),
             "{name}"
         );
-        assert!(matches!(verify(&disk).unwrap().verdict, Integrity::Corrupt(_)));
+        assert!(matches!(verify(&disk).unwrap().integrity, Integrity::Corrupt(_)));
     }
 }
 

@@ -2,7 +2,7 @@
 //! no intact header proves durable.
 
 use protocol::Rng;
-use wal::format::RECORD_HEADER_LEN;
+use wal::format::FRAME_HEADER_LEN;
 use wal::internals::SECTOR_LEN;
 use wal::internals::read_records;
 use wal::{Disk, Integrity, directory::DiskIdentity, internals::verify};
@@ -94,7 +94,7 @@ fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
         1 => bytes.truncate(offset),
         // A range of zeros or ones.
         2 | 3 => {
-            let length = [1, 8, RECORD_HEADER_LEN, SECTOR_LEN, 2 * SECTOR_LEN, 4096][below(6)];
+            let length = [1, 8, FRAME_HEADER_LEN, SECTOR_LEN, 2 * SECTOR_LEN, 4096][below(6)];
             bytes[start..original.len().min(start + length)].fill([0, 0xFF][below(2)]);
         }
         // Two swapped sectors.
@@ -147,7 +147,7 @@ fn recover(sample: &SampleLog, corrupted: &Files, depth: Depth) -> Outcome {
         for _ in 0..2 {
             let (_, reopened) = try_open_sim(&disk, tiny_config()).expect("open log");
             simulator::assert_same!(reopened, recovered);
-            assert_eq!(verify(&disk).unwrap().verdict, Integrity::Clean);
+            assert_eq!(verify(&disk).unwrap().integrity, Integrity::Clean);
         }
     }
 

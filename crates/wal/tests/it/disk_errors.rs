@@ -122,7 +122,7 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed) {
     assert!(recovered_index >= observed.snapshot, "snapshot {} was saved", observed.snapshot);
 
     drop(log);
-    assert_eq!(verify(disk).unwrap().verdict, Integrity::Clean);
+    assert_eq!(verify(disk).unwrap().integrity, Integrity::Clean);
 }
 
 /// The result of [`run_with_fault`].

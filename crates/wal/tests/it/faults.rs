@@ -5,14 +5,14 @@ use std::ops::Range;
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
+use wal::format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::{Disk, Integrity, OpenError, SimDisk, internals::verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
 /// Returns the length of a record on disk, with its header and padding.
 fn frame_len(payload_len: u64) -> u64 {
-    RECORD_HEADER_LEN as u64 + payload_len.next_multiple_of(8)
+    FRAME_HEADER_LEN as u64 + payload_len.next_multiple_of(8)
 }
 
 /// Returns a log with five separately synced records of 30, 60, ... 150 bytes. Each proves that its
@@ -71,13 +71,13 @@ fn bit_flip_in_last_batch_is_torn_tail() {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 1 << (offset % 8));
 
-        let verdict = verify(&disk).unwrap().verdict;
-        assert_eq!(verdict, Integrity::TornTail { file: name.clone(), offset: start });
+        let integrity = verify(&disk).unwrap().integrity;
+        assert_eq!(integrity, Integrity::TornTail { file: name.clone(), offset: start });
 
         let (_, recovered) = try_open_sim(&disk, inline_config()).expect("a torn tail opens");
         assert_eq!(recovered.records, records[..4], "byte {offset}");
         let report = verify(&disk).unwrap();
-        assert_eq!(report.verdict, Integrity::Clean, "torn tail remains after recovery");
+        assert_eq!(report.integrity, Integrity::Clean, "torn tail remains after recovery");
     }
 }
 
@@ -88,8 +88,11 @@ fn bit_flip_before_last_batch_is_corruption() {
     for offset in SEGMENT_HEADER_LEN as u64..last {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 0x20);
-        let verdict = verify(&disk).unwrap().verdict;
-        assert!(matches!(verdict, Integrity::Corrupt(_)), "{verdict:?} with byte {offset} damaged");
+        let integrity = verify(&disk).unwrap().integrity;
+        assert!(
+            matches!(integrity, Integrity::Corrupt(_)),
+            "{integrity:?} with byte {offset} damaged"
+        );
 
         let Err(OpenError::Corrupt { corruption, .. }) = try_open_sim(&disk, inline_config())
         else {

@@ -2,7 +2,7 @@
 
 use crc32c::{crc32c, crc32c_append};
 use protocol::{Log, Lsn};
-use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
+use wal::format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::{OpenError, SimDisk, directory::IDENTITY_FILE};
 
 use super::{open_sim, tiny_config, try_open_sim};
@@ -89,8 +89,8 @@ fn records_that_a_header_only_announces_take_no_memory() {
 #[test]
 fn truncation_beyond_the_last_record_is_refused() {
     assert_refused(SEGMENT, |bytes| {
-        let rest = &mut bytes[SEGMENT_HEADER_LEN + RECORD_HEADER_LEN + 8..];
-        let (truncation, rest) = rest.split_at_mut(RECORD_HEADER_LEN);
+        let rest = &mut bytes[SEGMENT_HEADER_LEN + FRAME_HEADER_LEN + 8..];
+        let (truncation, rest) = rest.split_at_mut(FRAME_HEADER_LEN);
         rest.fill(0);
         set(truncation, LSN, &u64::MAX.to_le_bytes());
         set(truncation, 0, &crc32c(&truncation[4..]).to_le_bytes());

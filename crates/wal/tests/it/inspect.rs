@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::internals::RecordBody;
+use wal::format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN};
+use wal::internals::FrameBody;
 use wal::{
     Config, Integrity, OpenError, SimDisk,
     internals::{inspect, inspect_dir},
@@ -46,17 +46,17 @@ fn inspection_visits_all_records_and_matches_stats() {
         assert!(entry.frame_number > last_frame, "records out of order");
         last_frame = entry.frame_number;
         match entry.body {
-            RecordBody::Data { lsn, payload } => {
+            FrameBody::Data { lsn, payload } => {
                 assert!(payload.iter().all(|byte| u64::from(*byte) == lsn.0));
                 last_lsn = lsn;
             }
-            RecordBody::Truncate { first_needed } => truncations.push(first_needed),
-            RecordBody::Mark => marks += 1,
+            FrameBody::Truncate { first_needed } => truncations.push(first_needed),
+            FrameBody::Mark => marks += 1,
         }
     })
     .unwrap();
 
-    assert_eq!(report.verdict, Integrity::Clean);
+    assert_eq!(report.integrity, Integrity::Clean);
     assert_eq!(last_lsn, Lsn(30));
     assert_eq!(truncations, [Lsn(11)]);
     assert!(marks > 0);
@@ -108,7 +108,7 @@ fn concurrent_writes_are_never_reported_as_corruption() {
             });
             inspections += 1;
             match result {
-                Ok(report) => match report.verdict {
+                Ok(report) => match report.integrity {
                     Integrity::Clean => {}
                     Integrity::TornTail { .. } => torn += 1,
                     Integrity::Corrupt(corruption) => {
@@ -137,7 +137,7 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
 
     let before = read_files(dir.path());
     let report = inspect_dir(dir.path(), &mut |_| ()).unwrap();
-    assert_eq!(report.verdict, Integrity::Clean);
+    assert_eq!(report.integrity, Integrity::Clean);
     simulator::assert_same!(read_files(dir.path()), before);
 
     let missing = dir.path().join("none");
@@ -167,17 +167,17 @@ fn inspection_visits_records_up_to_corruption() {
         .max()
         .expect("a segment with records");
     let mut bytes = fs::read(&newest).unwrap();
-    let fifth_record = SEGMENT_HEADER_LEN + 4 * (RECORD_HEADER_LEN + 64);
-    bytes[fifth_record + RECORD_HEADER_LEN + 14] ^= 1; // A byte of its payload.
+    let fifth_record = SEGMENT_HEADER_LEN + 4 * (FRAME_HEADER_LEN + 64);
+    bytes[fifth_record + FRAME_HEADER_LEN + 14] ^= 1; // A byte of its payload.
     fs::write(&newest, bytes).unwrap();
 
     let mut visited = Vec::new();
     let report = inspect_dir(dir.path(), &mut |entry| {
-        if let RecordBody::Data { lsn, .. } = entry.body {
+        if let FrameBody::Data { lsn, .. } = entry.body {
             visited.push(lsn.0);
         }
     })
     .unwrap();
-    let Integrity::Corrupt(corruption) = report.verdict else { panic!("{:?}", report.verdict) };
+    let Integrity::Corrupt(corruption) = report.integrity else { panic!("{:?}", report.integrity) };
     assert_eq!(corruption.lsn, Some(Lsn(visited.len() as u64 + 1)), "{corruption}");
 }

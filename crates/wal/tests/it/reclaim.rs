@@ -11,7 +11,7 @@ fn log_that_is_truncated_as_it_grows_stays_small() {
     let disk = SimDisk::new();
     let (mut log, _) = open_sim(&disk, inline_config());
     for lsn in 1..=500u64 {
-        assert_eq!(wal::internals::verify(&disk).unwrap().verdict, wal::Integrity::Clean);
+        assert_eq!(wal::internals::verify(&disk).unwrap().integrity, wal::Integrity::Clean);
         log.append(&[lsn as u8; 500]);
         log.submit();
         await_durable(&mut log, Lsn(lsn)).unwrap();

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
 use protocol::{Log, Lsn};
-use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
+use wal::format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::{
     Disk, FileLog, OpenError, SimDisk,
     internals::{DiskOp, FaultKind},
@@ -17,7 +17,7 @@ const LEN: usize = 8;
 const PREV_CHECKSUM: usize = 20;
 const FRAME_NUMBER: usize = 32;
 const SEGMENT: usize = 40;
-const PAYLOAD: usize = RECORD_HEADER_LEN;
+const PAYLOAD: usize = FRAME_HEADER_LEN;
 
 /// The segment to which a new log appends.
 const FILE: &str = "wal-000000000002";
@@ -53,7 +53,7 @@ fn recover(disk: &SimDisk) -> String {
 
 /// Returns the offset of a record whose predecessors have at most 8 bytes each.
 fn offset_of(frame: usize) -> usize {
-    SEGMENT_HEADER_LEN + (frame - 1) * (RECORD_HEADER_LEN + 8)
+    SEGMENT_HEADER_LEN + (frame - 1) * (FRAME_HEADER_LEN + 8)
 }
 
 fn damage(disk: &SimDisk, frame: usize, field: usize) {
@@ -65,7 +65,7 @@ fn rewrite(disk: &SimDisk, frame: usize, field: usize) {
     damage(disk, frame, field);
     let bytes = wal::directory::read_file(disk, FILE).unwrap();
     let offset = offset_of(frame);
-    let checksum = crc32c::crc32c(&bytes[offset + 4..offset + RECORD_HEADER_LEN]);
+    let checksum = crc32c::crc32c(&bytes[offset + 4..offset + FRAME_HEADER_LEN]);
     disk.open(FILE).unwrap().write_at(offset as u64, &checksum.to_le_bytes()).unwrap();
 }
 
@@ -122,7 +122,7 @@ fn intact_records_survive_every_restart() {
 #[test]
 fn unused_space_is_no_torn_tail() {
     let (disk, _) = log_with_batches(&["a"]);
-    assert_eq!(wal::internals::verify(&disk).unwrap().verdict, wal::Integrity::Clean);
+    assert_eq!(wal::internals::verify(&disk).unwrap().integrity, wal::Integrity::Clean);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn damaged_record_that_a_later_mark_covers_is_corruption() {
 
 #[test]
 fn mark_counts_even_in_the_last_bytes_of_a_segment() {
-    let len = tiny_config().segment_bytes as usize - SEGMENT_HEADER_LEN - 2 * RECORD_HEADER_LEN;
+    let len = tiny_config().segment_bytes as usize - SEGMENT_HEADER_LEN - 2 * FRAME_HEADER_LEN;
     let (disk, log) = log_with_batches(&[&"a".repeat(len)]);
     log.wal().flush_mark();
     damage(&disk, 1, PAYLOAD);

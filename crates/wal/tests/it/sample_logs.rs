@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use protocol::{Log, Lsn, Rng};
 use wal::directory::read_file;
-use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::internals::{RecordBody, read_records};
+use wal::format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN};
+use wal::internals::{FrameBody, read_records};
 use wal::{Disk, FileLog, Recovered, SimDisk, internals::inspect};
 
 use super::crashes::{Model, assert_matches_model};
@@ -81,10 +81,10 @@ impl SampleLog {
             let offset = entry.offset as usize;
             proofs.push(Proof {
                 file: entry.file.to_owned(),
-                bytes: offset..offset + RECORD_HEADER_LEN,
+                bytes: offset..offset + FRAME_HEADER_LEN,
                 durable_mark: entry.durable_mark,
             });
-            if let RecordBody::Data { lsn, .. } = entry.body {
+            if let FrameBody::Data { lsn, .. } = entry.body {
                 frame_numbers.insert(lsn.0, entry.frame_number);
             }
         })

@@ -11,8 +11,8 @@ use std::error::Error;
 use goldenscript::{Command, Context, Runner};
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::format::RECORD_HEADER_LEN;
-use wal::internals::{InspectedRecord, RecordBody};
+use wal::format::FRAME_HEADER_LEN;
+use wal::internals::{FrameBody, InspectedFrame};
 use wal::{FileLog, OpenError, SimDisk, internals::inspect};
 
 use super::{inline_config, open_sim, try_open_sim};
@@ -37,7 +37,7 @@ impl Harness {
     fn flip_bit(&self, frame_number: u64) -> ScriptResult {
         inspect(&self.disk, &mut |entry| {
             if entry.frame_number == frame_number {
-                self.disk.flip_bits(entry.file, entry.offset + RECORD_HEADER_LEN as u64, 1);
+                self.disk.flip_bits(entry.file, entry.offset + FRAME_HEADER_LEN as u64, 1);
             }
         })?;
         Ok(String::new())
@@ -66,10 +66,10 @@ impl Harness {
     }
 }
 
-fn describe(entry: &InspectedRecord<'_>) -> String {
-    let InspectedRecord { file, offset, frame_number, durable_mark, body } = entry;
+fn describe(entry: &InspectedFrame<'_>) -> String {
+    let InspectedFrame { file, offset, frame_number, durable_mark, body } = entry;
     let body = match body {
-        RecordBody::Data { payload, .. } => payload.escape_ascii().to_string(),
+        FrameBody::Data { payload, .. } => payload.escape_ascii().to_string(),
         other => format!("({other:?})"),
     };
     format!("{file} byte {offset}: frame={frame_number} durable_mark={durable_mark} {body}")

@@ -16,7 +16,7 @@ use serde_json::json;
 use wal::{
     Inspection, Integrity, OpenError, RealDisk, Recovered,
     directory::{CLUSTER_FILE, ClusterFile, DiskIdentity},
-    internals::{InspectedRecord, RecordBody},
+    internals::{FrameBody, InspectedFrame},
     snapshots::{self, SnapshotStore},
 };
 
@@ -33,7 +33,7 @@ use crate::{
 /// The length at which `dump` cuts off a printed record, except in JSON output.
 const MAX_RECORD_CHARS: usize = 400;
 
-/// The next step for a replica of `synod serve` that has lost acknowledged records.
+/// The next step for a replica of `synod serve` that has lost durable records.
 const LOST_DISK_HINT: &str = "treat its disk as lost, and do not start it from an older copy";
 
 const EXPORT_HELP: &str = "\
@@ -241,7 +241,7 @@ fn inspect_error(dir: &Path, error: OpenError) -> CliError {
 
 /// Returns the verdict as text, or an error if the log is corrupt.
 fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError> {
-    match &report.verdict {
+    match &report.integrity {
         Integrity::Clean => Ok("clean".to_owned()),
         Integrity::TornTail { file, offset } => Ok(format!(
             "torn tail in {file} at byte {offset}: the last batch is incomplete and was not \
@@ -261,7 +261,7 @@ fn scan_log(dir: &Path) -> Result<(Inspection, u64), CliError> {
     let mut highest_floor = 0;
     let report = wal::internals::inspect_dir(dir, &mut |entry| {
         if is_paxos
-            && let RecordBody::Data { payload, .. } = entry.body
+            && let FrameBody::Data { payload, .. } = entry.body
             && let Ok(NodeRecord::Agreement(Record::Checkpoint { floor, .. })) = decode(payload)
         {
             highest_floor = highest_floor.max(floor.0);
@@ -411,7 +411,7 @@ impl Findings {
 
     fn to_json(&self, dir: &Path) -> serde_json::Value {
         let log = &self.log;
-        let (verdict, location) = match (&log.verdict, &self.damage) {
+        let (verdict, location) = match (&log.integrity, &self.damage) {
             (Integrity::Corrupt(corruption), _) => {
                 ("corrupt", json!({"file": corruption.file, "offset": corruption.offset}))
             }
@@ -477,21 +477,21 @@ fn dump(dir: &Path, format: Format) -> Result<(), CliError> {
 }
 
 fn print_frame(
-    entry: &InspectedRecord<'_>,
+    entry: &InspectedFrame<'_>,
     service: Option<Service>,
     format: Format,
 ) -> Result<(), CliError> {
-    let InspectedRecord { file, offset, frame_number, durable_mark, body } = *entry;
+    let InspectedFrame { file, offset, frame_number, durable_mark, body } = *entry;
     let (length, content) = match body {
-        RecordBody::Data { lsn, payload } => {
+        FrameBody::Data { lsn, payload } => {
             let record = format_record(service, payload)
                 .unwrap_or_else(|| format!("undecodable: {}", payload.escape_ascii()));
             (payload.len(), format!("record {}: {record}", lsn.0))
         }
-        RecordBody::Truncate { first_needed } => {
+        FrameBody::Truncate { first_needed } => {
             (0, format!("truncated below record {}", first_needed.0))
         }
-        RecordBody::Mark => (0, format!("durable up to frame {durable_mark}")),
+        FrameBody::Mark => (0, format!("durable up to frame {durable_mark}")),
     };
 
     if format == Format::Json {

@@ -9,7 +9,7 @@ use crate::testing::sim_disk::{DiskFault, FaultKind};
 use crate::{Disk, SimDisk};
 
 /// The time for which the operation that meets a power cut hangs before it fails. If a writer
-/// thread has acknowledged too early, the suite sees that before the error hides it.
+/// thread has reported a record durable too early, the suite sees that before the error hides it.
 const CUT_DELAY: Duration = Duration::from_millis(2);
 
 /// The most attempts to copy a directory while another thread changes it.
