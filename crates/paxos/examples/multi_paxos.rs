@@ -172,7 +172,7 @@ impl Node {
         self.role = Role::Candidate(candidate);
     }
 
-    /// Steps down if `ballot` is the highest so far, and gives its owner time to win.
+    /// Steps down if `ballot` is the highest so far, and gives its proposer time to win.
     fn observe(&mut self, ballot: Ballot) {
         if ballot > self.highest {
             self.highest = ballot;

@@ -40,12 +40,12 @@ pub enum OpenError {
     #[error(
         "{file} in {dir} belongs to {found}, not to {expected}: start the node that owns it, or choose another directory"
     )]
-    WrongOwner {
+    WrongIdentity {
         /// Data directory.
         dir: String,
         /// File name.
         file: String,
-        /// Owner recorded in the file.
+        /// The node, disk, group or cluster that the file names.
         found: String,
         /// Node that tried to open the file.
         expected: String,

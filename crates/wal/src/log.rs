@@ -73,7 +73,7 @@ impl FileLog {
         Ok((log, recovered))
     }
 
-    /// Locks `dir`, checks its owner, increments the incarnation and opens the log.
+    /// Locks `dir`, checks its identity, increments the incarnation and opens the log.
     ///
     /// # Errors
     ///
@@ -303,7 +303,7 @@ impl Wal {
     /// was synced.
     ///
     /// The writer thread does this after [`IDLE_MARK_DELAY_MS`]. With [`Config::inline`] there is
-    /// no timer, so the log's owner must call this.
+    /// no timer, so the log's user must call this.
     pub fn flush_mark(&self) {
         self.send(WriterCommand::FlushMark);
     }

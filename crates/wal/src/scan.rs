@@ -463,9 +463,9 @@ fn read_segment_header(
 
     if header.disk != identity.disk || header.node != identity.node {
         let foreign = DiskIdentity { disk: header.disk, node: header.node, incarnation: 0 };
-        let found = foreign.describe_owner();
-        let expected = identity.describe_owner();
-        return Err(OpenError::WrongOwner { dir, file, found, expected });
+        let found = foreign.describe();
+        let expected = identity.describe();
+        return Err(OpenError::WrongIdentity { dir, file, found, expected });
     }
     if !header.is_consistent() {
         return Err(corrupt_header(dir, file, header.first_frame));

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 /// A proposal number (*Paxos Made Simple*, section 2.2), ordered by round and then by node.
 ///
-/// It contains its owner's id, so two nodes never use the same ballot. `5.1` is round 5 of node 1.
+/// It contains its proposer's id, so two nodes never use the same ballot. `5.1` is round 5 of node 1.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     /// The round, starting at 1.
     pub round: u64,
-    /// The node that owns this ballot.
+    /// The proposer, which is the only node that uses this ballot.
     pub node: NodeId,
 }
 

@@ -337,7 +337,7 @@ impl Paxos {
         }
     }
 
-    /// Becomes a follower of the leader or candidate that owns `ballot`.
+    /// Becomes a follower of the leader or candidate that uses `ballot`.
     pub(super) fn follow(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         // A ballot of this node itself is its current one, or one from which it has stepped down.
         if ballot.node == self.config.me {
@@ -359,7 +359,7 @@ impl Paxos {
         self.redirect_catch_up();
         self.election.last_leader_contact = None;
 
-        // Give the owner of the ballot a full timeout to prove itself, unless too many ballots
+        // Give the ballot's proposer a full timeout to prove itself, unless too many ballots
         // have had one already; see `MAX_TIMEOUT_RESETS`.
         let timeout_at = now.plus(self.election.random_timeout(&self.config));
         if self.election.timeout_resets_left > 0 {

@@ -125,7 +125,7 @@ impl InvariantChecker {
         if ballot.node != node
             || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
         {
-            return Err(format!("ballot ownership: {node} reuses ballot {ballot}"));
+            return Err(format!("unique ballots: {node} reuses ballot {ballot}"));
         }
 
         if durable_promise(durable) < ballot {

@@ -99,10 +99,10 @@ impl KnownVotes {
         Probe { votes: self.report() }
     }
 
-    /// Returns whether this node may vote for the ballots of `owner`, which may be itself.
-    pub(super) fn can_vote_for(&self, now: Time, owner: NodeId) -> bool {
+    /// Returns whether this node may vote for the ballots of `proposer`, which may be itself.
+    pub(super) fn can_vote_for(&self, now: Time, proposer: NodeId) -> bool {
         self.unanswered.is_empty()
-            || (now >= self.wait_until && !self.unanswered.contains_key(&owner))
+            || (now >= self.wait_until && !self.unanswered.contains_key(&proposer))
     }
 
     pub(super) fn on_answer(&mut self, peer: NodeId) {
@@ -137,14 +137,14 @@ impl Paxos {
         self.probe_unanswered(now, self.config.me, fx);
     }
 
-    /// Probes the peers whose answers this node needs before it can vote for `owner`. Each request
+    /// Probes the peers whose answers this node needs before it can vote for `proposer`. Each request
     /// of a peer leads here, so a lost probe needs no timer.
-    pub(super) fn probe_unanswered(&mut self, now: Time, owner: NodeId, fx: &mut Fx) {
+    pub(super) fn probe_unanswered(&mut self, now: Time, proposer: NodeId, fx: &mut Fx) {
         let known = &mut self.known_votes;
         let mut due = Vec::new();
         for (&peer, &probe_at) in &known.unanswered {
-            // After `ANSWER_TIMEOUT`, only the answer of the ballot's owner is still needed.
-            let is_needed = peer == owner || now < known.wait_until;
+            // After `ANSWER_TIMEOUT`, only the answer of the ballot's proposer is still needed.
+            let is_needed = peer == proposer || now < known.wait_until;
             if is_needed && now >= probe_at {
                 due.push(peer);
             }

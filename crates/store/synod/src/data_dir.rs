@@ -243,7 +243,7 @@ pub(crate) fn describe_damage(error: &OpenError) -> Option<String> {
         E::Corrupt { dir, corruption } => {
             format!("durable data is corrupt in {dir} ({corruption})")
         }
-        E::WrongOwner { dir, file, found, .. } => format!("{file} in {dir} belongs to {found}"),
+        E::WrongIdentity { dir, file, found, .. } => format!("{file} in {dir} belongs to {found}"),
         E::LogLost(_) => "a replica has lost its log".to_owned(),
         E::Recovery(text) => text.split(": replace the node").next()?.to_owned(),
         E::Record(RecordError::Malformed(_)) => error.to_string(),

@@ -64,13 +64,13 @@ impl Service {
     /// Fails if `dir` belongs to another service, or to `synod start`.
     pub(crate) fn check_may_use(self, dir: &Path) -> Result<(), CliError> {
         let is_of_start = data_dir::is_of_start(dir) || data_dir::replica_of_start(dir).is_some();
-        let owner = match Self::of(dir)? {
+        let command = match Self::of(dir)? {
             _ if is_of_start => "start".to_owned(),
-            Some(owner) if owner != self => format!("serve {owner}"),
+            Some(other) if other != self => format!("serve {other}"),
             _ => return Ok(()),
         };
         let hint = "use that command, or another --data";
-        let message = format!("{} belongs to `synod {owner}`: {hint}", dir.display());
+        let message = format!("{} belongs to `synod {command}`: {hint}", dir.display());
         Err(CliError::new(Exit::Environment, message))
     }
 

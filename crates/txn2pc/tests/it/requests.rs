@@ -229,7 +229,7 @@ async fn decision_is_not_confirmed_while_its_group_is_down() {
 async fn only_its_own_client_closes_earlier_requests_with_a_forced_vote() {
     let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1]]).await;
     cluster.join(1).await;
-    let [owner, other] = [1, 2].map(|seed| cluster.txn_client(seed));
+    let [issuer, other] = [1, 2].map(|seed| cluster.txn_client(seed));
 
     let force_vote = async |client: &Client, id| {
         let first_incomplete = SeqNum(0);
@@ -239,12 +239,12 @@ async fn only_its_own_client_closes_earlier_requests_with_a_forced_vote() {
         client.request(ShardRequest::Command(vec![shard], force_vote)).await
     };
 
-    let open = owner.shardkv().open_request().await.expect("an id");
+    let open = issuer.shardkv().open_request().await.expect("an id");
     let first = open.id();
-    let second = owner.shardkv().open_request().await.expect("an id").id();
-    owner.shardkv().close_request(open);
+    let second = issuer.shardkv().open_request().await.expect("an id").id();
+    issuer.shardkv().close_request(open);
 
-    for (client, status) in [(&other, TxnStatus::Aborted), (&owner, TxnStatus::Closed)] {
+    for (client, status) in [(&other, TxnStatus::Aborted), (&issuer, TxnStatus::Closed)] {
         force_vote(client, second).await.expect("a status");
         let expected = ShardReply::Response(Response::TxnStatus(vec![status]));
         assert_eq!(force_vote(&other, first).await, Ok(expected));

@@ -69,7 +69,7 @@ fn disk_format_matches_golden_bytes() {
     let cluster = Arc::new(ClusterFile::open(Arc::new(disk.clone()), node, id).unwrap());
     cluster.create(Gid(7), false).unwrap();
     golden.section("a snapshot of group 7 at index 300");
-    let store = SnapshotStore::new(Arc::new(disk.clone())).owned_by(Arc::clone(&cluster));
+    let store = SnapshotStore::new(Arc::new(disk.clone())).with_cluster_file(Arc::clone(&cluster));
     store.save(300, Box::new(|output| output.write_all(b"state"))).unwrap();
     let name = snapshots::file_name(300);
     golden.add(&name, &read_file(&disk, &name).unwrap());

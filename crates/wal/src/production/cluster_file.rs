@@ -21,25 +21,25 @@ pub const CLUSTER_FILE: &str = "cluster";
 /// A replica's cluster file. Each change blocks until it is durable, and happens only once.
 pub struct ClusterFile {
     disk: Arc<dyn Disk>,
-    owner: Owner,
+    identity: FileIdentity,
     /// `None` while there is no file.
     contents: Mutex<Option<Contents>>,
 }
 
 /// The node and the disk that a cluster file belongs to.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct Owner {
+struct FileIdentity {
     node: NodeId,
     disk: DiskId,
 }
 
-impl Owner {
+impl FileIdentity {
     fn describe(self) -> String {
         format!("node {} on disk {}", self.node, self.disk)
     }
 }
 
-/// What the file holds after a CRC32C and its owner.
+/// What the file holds after a CRC32C and its identity.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 struct Contents {
     group: Gid,
@@ -55,20 +55,20 @@ impl ClusterFile {
     ///
     /// # Errors
     ///
-    /// If the file is corrupt, has another owner, or cannot be read.
+    /// If the file is corrupt, belongs to another node or disk, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, node: NodeId, id: DiskId) -> Result<Self, OpenError> {
-        let owner = Owner { node, disk: id };
+        let identity = FileIdentity { node, disk: id };
         let Some(file) = Self::peek(Arc::clone(&disk))? else {
-            return Ok(Self { disk, owner, contents: Mutex::new(None) });
+            return Ok(Self { disk, identity, contents: Mutex::new(None) });
         };
-        if file.owner != owner {
-            return Err(file.wrong_owner(file.owner.describe(), owner.describe()));
+        if file.identity != identity {
+            return Err(file.wrong_identity(file.identity.describe(), identity.describe()));
         }
         Ok(file)
     }
 
     /// Reads the file, if there is one, from a directory that may have no identity. The file may have
-    /// any owner, so use the result only for reading.
+    /// any identity, so use the result only for reading.
     ///
     /// # Errors
     ///
@@ -88,8 +88,8 @@ impl ClusterFile {
             }
         };
 
-        let (owner, contents): (Owner, Contents) = record::decode(body)?;
-        Ok(Some(Self { disk, owner, contents: Mutex::new(Some(contents)) }))
+        let (identity, contents): (FileIdentity, Contents) = record::decode(body)?;
+        Ok(Some(Self { disk, identity, contents: Mutex::new(Some(contents)) }))
     }
 
     /// Returns the cluster id, once it is saved.
@@ -110,7 +110,7 @@ impl ClusterFile {
     ///
     /// # Errors
     ///
-    /// [`OpenError::WrongOwner`] if two files have different ids, or if the disk fails.
+    /// [`OpenError::WrongIdentity`] if two files have different ids, or if the disk fails.
     pub fn share_id(files: &[Arc<Self>]) -> Result<(), OpenError> {
         let Some(id) = files.iter().find_map(|file| file.id()) else { return Ok(()) };
 
@@ -118,7 +118,9 @@ impl ClusterFile {
             if let Some(other) = file.id()
                 && other != id
             {
-                return Err(file.wrong_owner(format!("cluster {other}"), format!("cluster {id}")));
+                return Err(
+                    file.wrong_identity(format!("cluster {other}"), format!("cluster {id}"))
+                );
             }
         }
         for file in files {
@@ -154,11 +156,11 @@ impl ClusterFile {
     ///
     /// # Errors
     ///
-    /// [`OpenError::WrongOwner`].
+    /// [`OpenError::WrongIdentity`].
     pub fn check_node(&self, node: NodeId) -> Result<(), OpenError> {
-        if self.owner.node != node {
+        if self.identity.node != node {
             return Err(
-                self.wrong_owner(format!("node {}", self.owner.node), format!("node {node}"))
+                self.wrong_identity(format!("node {}", self.identity.node), format!("node {node}"))
             );
         }
         Ok(())
@@ -168,11 +170,11 @@ impl ClusterFile {
     ///
     /// # Errors
     ///
-    /// [`OpenError::WrongOwner`].
+    /// [`OpenError::WrongIdentity`].
     pub fn check_group(&self, group: Gid) -> Result<(), OpenError> {
         if self.exists() && self.group() != group {
             let found = format!("group {}", self.group().0);
-            return Err(self.wrong_owner(found, format!("group {}", group.0)));
+            return Err(self.wrong_identity(found, format!("group {}", group.0)));
         }
         Ok(())
     }
@@ -201,9 +203,9 @@ impl ClusterFile {
         self.update(|contents| contents.is_used = true)
     }
 
-    fn wrong_owner(&self, found: String, expected: String) -> OpenError {
+    fn wrong_identity(&self, found: String, expected: String) -> OpenError {
         let file = CLUSTER_FILE.to_owned();
-        OpenError::WrongOwner { dir: self.disk.location(), file, found, expected }
+        OpenError::WrongIdentity { dir: self.disk.location(), file, found, expected }
     }
 
     fn read(&self) -> Contents {
@@ -224,7 +226,7 @@ impl ClusterFile {
         }
 
         let mut body = Vec::new();
-        record::encode(&(self.owner, &changed), &mut body);
+        record::encode(&(self.identity, &changed), &mut body);
         let mut bytes = crc32c::crc32c(&body).to_le_bytes().to_vec();
         bytes.extend_from_slice(&body);
         write_atomically(&*self.disk, CLUSTER_FILE, &bytes)?;

@@ -25,7 +25,7 @@ pub fn random_disk_id() -> DiskId {
     DiskId(RandomState::new().hash_one(()))
 }
 
-/// The owner of a data directory and its current incarnation.
+/// The node and the disk that a data directory belongs to, and its current incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskIdentity {
     /// The directory's random id.
@@ -37,7 +37,7 @@ pub struct DiskIdentity {
 }
 
 impl DiskIdentity {
-    pub(crate) fn describe_owner(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         format!("node {} on disk {}", self.node, self.disk)
     }
 

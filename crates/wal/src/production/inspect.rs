@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The result of inspecting a log. If the log is corrupt, only `identity` and `integrity` are set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
-    /// Owner of the log.
+    /// The node and the disk that the log belongs to.
     pub identity: DiskIdentity,
     /// Integrity of the log.
     pub integrity: Integrity,

@@ -301,25 +301,25 @@ pub struct IntactSnapshot<T> {
 /// The snapshot files of one replica.
 pub struct SnapshotStore {
     disk: Arc<dyn Disk>,
-    owner: Option<Arc<ClusterFile>>,
+    cluster_file: Option<Arc<ClusterFile>>,
 }
 
 impl SnapshotStore {
     /// Creates a store that keeps its files on `disk`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, owner: None }
+        Self { disk, cluster_file: None }
     }
 
     /// Marks new snapshots with the cluster and the group in `file`, and refuses those of others.
     #[must_use]
-    pub fn owned_by(self, file: Arc<ClusterFile>) -> Self {
-        Self { owner: Some(file), ..self }
+    pub fn with_cluster_file(self, file: Arc<ClusterFile>) -> Self {
+        Self { cluster_file: Some(file), ..self }
     }
 
     /// Returns the header for this replica's snapshot `index`.
     fn header(&self, index: u64) -> SnapshotHeader {
-        match &self.owner {
+        match &self.cluster_file {
             Some(file) => SnapshotHeader { index, group: file.group(), cluster: file.id() },
             None => SnapshotHeader { index, group: Gid::NONE, cluster: None },
         }
@@ -452,13 +452,13 @@ impl SnapshotStore {
         let (header, decoded) =
             SnapshotHeader::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
 
-        if let Some(owner) = &self.owner {
+        if let Some(cluster_file) = &self.cluster_file {
             if let Some(other) = header.cluster
-                && owner.id() != Some(other)
+                && cluster_file.id() != Some(other)
             {
                 return Err(corrupt(&format!("it belongs to another cluster ({other})")));
             }
-            if header.group != owner.group() {
+            if header.group != cluster_file.group() {
                 return Err(corrupt(&format!("it belongs to another group ({})", header.group.0)));
             }
         }

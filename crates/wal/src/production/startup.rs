@@ -57,15 +57,15 @@ impl DiskIdentity {
     ///
     /// # Errors
     ///
-    /// [`OpenError::WrongOwner`], or any error of [`peek`](Self::peek).
+    /// [`OpenError::WrongIdentity`], or any error of [`peek`](Self::peek).
     pub fn open(disk: &dyn Disk, node: NodeId) -> Result<Self, OpenError> {
         let dir = disk.location();
         let found = Self::peek(disk)?;
         if found.node != node {
-            return Err(OpenError::WrongOwner {
+            return Err(OpenError::WrongIdentity {
                 dir,
                 file: IDENTITY_FILE.to_owned(),
-                found: found.describe_owner(),
+                found: found.describe(),
                 expected: format!("node {node}"),
             });
         }

@@ -88,7 +88,7 @@ impl NodeStorage {
     ///
     /// # Errors
     ///
-    /// [`OpenError::WrongOwner`] if the disk was first opened for another group, or any error of
+    /// [`OpenError::WrongIdentity`] if the disk was first opened for another group, or any error of
     /// [`open`](Self::open).
     pub fn open_group(
         disk: Arc<dyn Disk>,
@@ -110,7 +110,7 @@ impl NodeStorage {
             wal: Some(Arc::clone(log.wal())),
             log: Box::new(log),
             recovered,
-            snapshots: Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster))),
+            snapshots: Arc::new(SnapshotStore::new(disk).with_cluster_file(Arc::clone(&cluster))),
             cluster,
             snapshot_executor: SnapshotExecutor::Thread,
             seed: identity.incarnation ^ (u64::from(node.0) << 48) ^ identity.disk.0,
@@ -140,7 +140,8 @@ impl NodeStorage {
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, DiskId::default())?);
         cluster.check_group(group)?;
 
-        let snapshots = SnapshotStore::new(Arc::clone(&disk)).owned_by(Arc::clone(&cluster));
+        let snapshots =
+            SnapshotStore::new(Arc::clone(&disk)).with_cluster_file(Arc::clone(&cluster));
         snapshots.discard_unfinished().map_err(OpenError::Snapshots)?;
 
         let dir = disk.location();

@@ -52,8 +52,8 @@ fn storage_has_its_group_and_the_recovered_records() {
 #[test]
 fn disk_of_another_node_or_group_is_refused() {
     let disk = used_disk();
-    assert!(matches!(start(&disk, NodeId(2), GROUP), Err(OpenError::WrongOwner { .. })));
-    assert!(matches!(start(&disk, NODE, Gid(1)), Err(OpenError::WrongOwner { .. })));
+    assert!(matches!(start(&disk, NodeId(2), GROUP), Err(OpenError::WrongIdentity { .. })));
+    assert!(matches!(start(&disk, NODE, Gid(1)), Err(OpenError::WrongIdentity { .. })));
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn empty_missing_or_partially_initialized_directory_is_rejected() {
 fn foreign_or_corrupt_identity_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     init_dir(dir.path(), DISK, NodeId(2), &Config::small()).unwrap();
-    assert!(matches!(open_error(dir.path()), OpenError::WrongOwner { .. }));
+    assert!(matches!(open_error(dir.path()), OpenError::WrongIdentity { .. }));
 
     let path = dir.path().join("identity");
     let intact = fs::read(&path).unwrap();
@@ -92,7 +92,7 @@ fn segment_of_other_node_or_version_is_rejected() {
     let segment = "wal-000000000001";
     let intact = fs::read(own.path().join(segment)).unwrap();
     fs::copy(foreign.path().join(segment), own.path().join(segment)).unwrap();
-    assert!(matches!(open_error(own.path()), OpenError::WrongOwner { .. }));
+    assert!(matches!(open_error(own.path()), OpenError::WrongIdentity { .. }));
 
     let mut newer = intact;
     // The format version is at byte 8.
@@ -174,7 +174,7 @@ fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
         wal::directory::write_atomically(&own, "cluster", bytes).unwrap();
         open(&own).err()
     };
-    assert!(matches!(open_with(&other), Some(OpenError::WrongOwner { .. })));
+    assert!(matches!(open_with(&other), Some(OpenError::WrongIdentity { .. })));
     for byte in 0..intact.len() {
         let mut damaged = intact.clone();
         damaged[byte] ^= 4;
@@ -211,7 +211,7 @@ fn replicas_of_a_node_share_one_cluster_id() {
     assert!(files.iter().all(|file| file.id() == Some(ClusterId(7))));
 
     let files = [None, Some(7), Some(8)].map(file_with);
-    assert!(matches!(ClusterFile::share_id(&files), Err(OpenError::WrongOwner { .. })));
+    assert!(matches!(ClusterFile::share_id(&files), Err(OpenError::WrongIdentity { .. })));
     assert_eq!(files[0].id(), None);
 }
 

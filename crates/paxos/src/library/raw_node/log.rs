@@ -41,7 +41,7 @@ pub struct DiskJob {
 #[must_use = "pass it to `RawNode::disk_done`"]
 pub struct DiskDone {
     /// The incarnation of the node that made the job.
-    owner: u64,
+    incarnation: u64,
     last: Lsn,
 }
 
@@ -175,13 +175,13 @@ impl Log {
         Some(DiskJob {
             records: mem::take(&mut self.unwritten),
             first_needed: self.first_needed,
-            done: DiskDone { owner: self.incarnation(), last },
+            done: DiskDone { incarnation: self.incarnation(), last },
         })
     }
 
     pub(super) fn finish_job(&mut self, done: DiskDone) {
         assert!(
-            self.is_writing && done.owner == self.incarnation(),
+            self.is_writing && done.incarnation == self.incarnation(),
             "`disk_done` got the result of another node's job"
         );
         self.is_writing = false;

@@ -128,7 +128,7 @@ fn extreme_numbers_cause_no_panic_or_hang() {
     }
 }
 
-/// Only the owner of a ballot may use it.
+/// Only the proposer of a ballot may use it.
 #[test]
 fn ballot_of_another_node_is_ignored() {
     let mut node = Harness::new(Mode::Append);

@@ -274,7 +274,7 @@ fn scan_log(dir: &Path) -> Result<(Inspection, u64), CliError> {
 fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, String> {
     let DiskIdentity { node, disk, .. } = report.identity;
     let problem = match ClusterFile::open(Arc::new(RealDisk::read_only(dir)), node, disk) {
-        Err(OpenError::WrongOwner { .. }) => "belongs to another disk",
+        Err(OpenError::WrongIdentity { .. }) => "belongs to another disk",
         Err(error) => return Err(inspect_error(dir, error).message),
         Ok(file) if is_of_another_group(dir, &file) => "belongs to another group",
         // A service creates the file before its first record.
@@ -308,7 +308,7 @@ fn check_small_files(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<
             let damage = Service::of(dir)
                 .err()
                 .map(|error| Damage { file: SERVICE_FILE.to_owned(), message: error.message });
-            (store.owned_by(Arc::new(file)), damage)
+            (store.with_cluster_file(Arc::new(file)), damage)
         }
         Err(message) => (store, Some(Damage { file: CLUSTER_FILE.to_owned(), message })),
     }

@@ -139,7 +139,7 @@ fn contending_clients_all_commit_eventually() {
 
         while commits.len() < clients.len() {
             for client in &clients {
-                if pending.iter().all(|(owner, _)| owner != client) {
+                if pending.iter().all(|(caller, _)| caller != client) {
                     let appends = [0, 1, 2, 3].map(|index| (KEYS[index], append_op(".")));
                     pending.push((*client, cluster.submit_txn(*client, txn_of(&appends))));
                 }

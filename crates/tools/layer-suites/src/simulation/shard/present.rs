@@ -119,7 +119,7 @@ impl Service for ShardedStore {
         let callers = client_views(self.workload(), operation_text);
         let mut views = Vec::new();
         for (number, client) in self.external_clients().enumerate() {
-            let mut view = match self.caller_clients.iter().position(|owner| *owner == client) {
+            let mut view = match self.caller_clients.iter().position(|other| *other == client) {
                 Some(caller) => callers[caller].clone(),
                 None => ClientView::default(),
             };
