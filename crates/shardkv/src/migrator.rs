@@ -54,7 +54,7 @@ const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// After the keys, the migrator copies the changes made meanwhile. After this many chunks of
 /// changes it freezes the shard regardless, so that fast writers cannot prolong the migration
 /// forever.
-const MAX_CATCH_UP_ROUNDS: u32 = 16;
+const MAX_CATCH_UP_CHUNKS: u32 = 16;
 
 /// A request that the server sends on behalf of the migrator.
 #[derive(Clone, Debug, PartialEq)]
@@ -170,7 +170,7 @@ struct ShardPull {
     /// A chunk that arrived while the previous one was still being installed.
     prefetched: Option<TransferChunk>,
     is_installing: bool,
-    catch_up_rounds: u32,
+    catch_up_chunks: u32,
 }
 
 /// The step of a pull that a request performs.
@@ -548,7 +548,7 @@ impl Migrator {
             cursor: incoming.cursor.clone(),
             prefetched: None,
             is_installing: false,
-            catch_up_rounds: 0,
+            catch_up_chunks: 0,
         };
         self.pulls.insert(source, pull);
         self.fetch(source, requests);
@@ -630,9 +630,9 @@ impl Migrator {
         }
 
         if matches!(next, TransferCursor::Changes { .. }) {
-            pull.catch_up_rounds += 1;
+            pull.catch_up_chunks += 1;
         }
-        let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
+        let should_freeze = chunk.is_caught_up || pull.catch_up_chunks == MAX_CATCH_UP_CHUNKS;
         pull.cursor = next.clone();
         pull.is_installing = true;
 

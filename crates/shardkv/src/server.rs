@@ -35,7 +35,7 @@ pub type Node = RunningNode<watch::Receiver<Members>>;
 /// Starts this node's replica of each group for which `builder` has a [storage](Builder::storage).
 ///
 /// `master` has the shardmaster's replicas. At its first start, the node waits until one of them answers,
-/// and adopts its cluster id.
+/// and takes its cluster id.
 ///
 /// # Errors
 ///

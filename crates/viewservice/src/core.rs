@@ -141,7 +141,7 @@ impl ViewService {
         let records = if self.detector.is_awaiting_reconnects(now) {
             // The view stays as it is just after a restart of the service. A server that has not
             // reconnected yet may know that the log is outdated.
-            self.state.record_adoption(ping).into_iter().collect()
+            self.state.note_adoption(ping).into_iter().collect()
         } else {
             self.state.on_ping(ping, &suspicions)
         };

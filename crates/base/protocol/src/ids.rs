@@ -95,7 +95,7 @@ impl fmt::Display for Time {
     }
 }
 
-/// A log sequence number: the position of a record in one core's log, counted from 1.
+/// A log sequence number: the number of a record in one core's log, counted from 1.
 ///
 /// LSNs of different cores are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

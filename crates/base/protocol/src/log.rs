@@ -7,7 +7,7 @@ use crate::{Lsn, Time};
 /// The time that a record may wait for its sync before the disk counts as stalled.
 pub const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// An append-only stream of encoded records. The `wal` crate implements it on disk and in memory.
+/// An append-only sequence of encoded records. The `wal` crate implements it on disk and in memory.
 pub trait Log {
     /// Buffers a record without blocking. Errors are reported by
     /// [`poll_durable`](Self::poll_durable).

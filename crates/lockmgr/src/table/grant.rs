@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, mem, ops::Bound};
 
 use super::{
-    lock::{Lock, QueuePosition},
+    lock::{Lock, QueuePlace},
     state::{Claim, Hold, Phase, TableState, uncovered},
 };
 use crate::{
@@ -95,8 +95,8 @@ impl TableState {
         let mut claims = Vec::with_capacity(specs.len());
         for spec in specs {
             let prior_hold = state.held.get(&spec.name).copied();
-            let position = QueuePosition { is_new_holder: prior_hold.is_none(), rank, locker };
-            claims.push(Claim { name: spec.name.clone(), mode: spec.mode, position, prior_hold });
+            let place = QueuePlace { is_new_holder: prior_hold.is_none(), rank, locker };
+            claims.push(Claim { name: spec.name.clone(), mode: spec.mode, place, prior_hold });
         }
         claims
     }
@@ -112,13 +112,13 @@ impl TableState {
     /// Returns each locker that these claims must wait for, with the name of the contended lock.
     fn blockers<'a>(&'a self, claims: &'a [Claim]) -> impl Iterator<Item = (&'a Name, Locker)> {
         self.contended(claims).flat_map(|(claim, lock)| {
-            lock.blockers(claim.position, claim.mode).map(|blocker| (&claim.name, blocker.locker))
+            lock.blockers(claim.place, claim.mode).map(|blocker| (&claim.name, blocker.locker))
         })
     }
 
     fn enqueue(&mut self, acquire: &Acquire, claims: Vec<Claim>) {
         for claim in uncovered(&claims) {
-            self.locks.update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
+            self.locks.update(&claim.name, |lock| lock.queue.insert(claim.place, claim.mode));
         }
 
         let state = self.locker_mut(acquire.request_id.locker);
@@ -167,13 +167,13 @@ impl TableState {
         let mut examined = BTreeSet::new();
         while let Some(name) = self.freed.pop_first() {
             let mut after = Bound::Unbounded;
-            while let Some(position) = self.next_unblocked(&name, after, &mut examined) {
-                after = Bound::Excluded(position);
+            while let Some(place) = self.next_unblocked(&name, after, &mut examined) {
+                after = Bound::Excluded(place);
 
-                let locker = position.locker;
+                let locker = place.locker;
                 let claims = mem::take(&mut self.locker_mut(locker).claims);
                 for claim in &claims {
-                    self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
+                    self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.place));
                 }
 
                 let grants = self.grant(locker, claims);
@@ -190,19 +190,19 @@ impl TableState {
     fn next_unblocked(
         &self,
         name: &Name,
-        after: Bound<QueuePosition>,
+        after: Bound<QueuePlace>,
         examined: &mut BTreeSet<Locker>,
-    ) -> Option<QueuePosition> {
+    ) -> Option<QueuePlace> {
         let lock = self.locks.by_name.get(name)?;
         // An exclusive holder is the only holder, and blocks the whole queue.
         if lock.holders.values().next() == Some(&LockMode::X) {
             return None;
         }
 
-        for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
-            let claims = &self.lockers[&position.locker].claims;
-            if examined.insert(position.locker) && self.blockers(claims).next().is_none() {
-                return Some(*position);
+        for (place, mode) in lock.queue.range((after, Bound::Unbounded)) {
+            let claims = &self.lockers[&place.locker].claims;
+            if examined.insert(place.locker) && self.blockers(claims).next().is_none() {
+                return Some(*place);
             }
             // An exclusive request blocks every request behind it.
             if *mode == LockMode::X {
@@ -223,7 +223,7 @@ impl TableState {
     /// requests ahead of it are then older and all behind it younger, so the queue need not be
     /// scanned.
     fn is_ordered_by_age(&self, claim: &Claim) -> bool {
-        self.policy == Policy::WoundWait && claim.position.is_new_holder
+        self.policy == Policy::WoundWait && claim.place.is_new_holder
     }
 
     /// Returns the blockers of these claims that the policy forbids waiting for.
@@ -233,10 +233,10 @@ impl TableState {
         claims: &'a [Claim],
     ) -> impl Iterator<Item = Conflict> {
         self.contended(claims).flat_map(move |(claim, lock)| {
-            // Wound-wait allows waiting for older requests, so they need no check. A position of rank 0
+            // Wound-wait allows waiting for older requests, so they need no check. A place of rank 0
             // is ahead of them all, and has only holders and upgrades as blockers.
-            let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.position.rank };
-            lock.blockers(QueuePosition { rank, ..claim.position }, claim.mode)
+            let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.place.rank };
+            lock.blockers(QueuePlace { rank, ..claim.place }, claim.mode)
                 .filter(move |blocker| !self.allows_wait(locker, blocker.locker))
                 .map(|blocker| Conflict { name: claim.name.clone(), rival: blocker.locker })
         })
@@ -254,7 +254,7 @@ impl TableState {
             if self.is_ordered_by_age(claim) {
                 continue;
             }
-            let behind = (Bound::Excluded(claim.position), Bound::Unbounded);
+            let behind = (Bound::Excluded(claim.place), Bound::Unbounded);
             for waiter in lock.conflicts(behind, claim.mode) {
                 if !self.allows_wait(waiter.locker, locker) {
                     overtaken.push(Conflict { name: claim.name.clone(), rival: waiter.locker });

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{LockMode, Locker, Name};
 
-/// A position in a queue. The smallest is served first.
+/// A place in a queue. The smallest is served first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct QueuePosition {
+pub(super) struct QueuePlace {
     /// False for an upgrade from `S` to `X`, which therefore sorts first. At the back of the queue,
     /// it would deadlock with the requests that wait for its `S` lock.
     pub(super) is_new_holder: bool,
@@ -28,39 +28,39 @@ pub(super) struct Blocker {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Lock {
     pub(super) holders: BTreeMap<Locker, LockMode>,
-    pub(super) queue: BTreeMap<QueuePosition, LockMode>,
+    pub(super) queue: BTreeMap<QueuePlace, LockMode>,
 }
 
 impl Lock {
-    /// Returns what a request at `position` must wait for: the conflicting holders other than its
+    /// Returns what a request at `place` must wait for: the conflicting holders other than its
     /// own locker, and the conflicting requests before it. It need not be in the queue.
     ///
     /// An exclusive holder is the only holder, so a reader need not look past the first.
     pub(super) fn blockers(
         &self,
-        position: QueuePosition,
+        place: QueuePlace,
         mode: LockMode,
     ) -> impl Iterator<Item = Blocker> {
         let other_holders = self
             .holders
             .iter()
             .take_while(move |(_, held)| mode.conflicts_with(**held))
-            .filter(move |(locker, _)| **locker != position.locker)
+            .filter(move |(locker, _)| **locker != place.locker)
             .map(|(&locker, &mode)| Blocker { locker, mode, is_holder: true });
-        let requests_ahead = self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode);
+        let requests_ahead = self.conflicts((Bound::Unbounded, Bound::Excluded(place)), mode);
         other_holders.chain(requests_ahead)
     }
 
     /// Returns the requests in a range of the queue that conflict with `mode`.
     pub(super) fn conflicts(
         &self,
-        range: (Bound<QueuePosition>, Bound<QueuePosition>),
+        range: (Bound<QueuePlace>, Bound<QueuePlace>),
         mode: LockMode,
     ) -> impl Iterator<Item = Blocker> {
         self.queue
             .range(range)
             .filter(move |(_, queued)| mode.conflicts_with(**queued))
-            .map(|(position, &mode)| Blocker { locker: position.locker, mode, is_holder: false })
+            .map(|(place, &mode)| Blocker { locker: place.locker, mode, is_holder: false })
     }
 
     fn entries(&self) -> usize {

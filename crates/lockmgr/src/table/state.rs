@@ -18,7 +18,7 @@ use std::{
 use protocol::SeqNum;
 use serde::{Deserialize, Serialize};
 
-use super::lock::{LockIndex, QueuePosition};
+use super::lock::{LockIndex, QueuePlace};
 use crate::{
     CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, Locker, LockerOptions,
     Name, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
@@ -57,7 +57,7 @@ pub(super) struct Hold {
 pub(super) struct Claim {
     pub(super) name: Name,
     pub(super) mode: LockMode,
-    pub(super) position: QueuePosition,
+    pub(super) place: QueuePlace,
     /// The locker's hold on this lock before the request.
     pub(super) prior_hold: Option<Hold>,
 }
@@ -197,11 +197,10 @@ impl TableState {
                 continue;
             }
             for claim in uncovered(&state.claims) {
-                if claim.position.locker != locker {
+                if claim.place.locker != locker {
                     return None;
                 }
-                self.locks
-                    .update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
+                self.locks.update(&claim.name, |lock| lock.queue.insert(claim.place, claim.mode));
             }
         }
         Some(self)
@@ -473,7 +472,7 @@ impl TableState {
         state.reply = Reply::Refused(refusal.clone());
         events.push(LockEvent::Refused(LockRequestId { locker, seq: state.seq }, refusal.clone()));
         for claim in mem::take(&mut state.claims) {
-            self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
+            self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.place));
             self.freed.insert(claim.name);
         }
     }

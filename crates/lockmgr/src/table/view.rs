@@ -87,13 +87,13 @@ impl TableState {
         }
 
         let mut queue = Vec::new();
-        for (&position, &mode) in lock.queue.iter().take(MAX_LOCKERS_SHOWN) {
+        for (&place, &mode) in lock.queue.iter().take(MAX_LOCKERS_SHOWN) {
             let blockers = lock
-                .blockers(position, mode)
+                .blockers(place, mode)
                 .take(MAX_BLOCKERS_SHOWN)
                 .map(|blocker| blocker.locker)
                 .collect();
-            queue.push(WaiterView { locker: position.locker, mode, blockers });
+            queue.push(WaiterView { locker: place.locker, mode, blockers });
         }
 
         Some(LockView { name: name.clone(), holders, queue })
@@ -116,7 +116,7 @@ impl TableState {
     pub fn oldest_waiter_behind(&self, locker: Locker) -> Option<Priority> {
         let names = self.lockers.get(&locker)?.held.keys();
         let first = names.filter_map(|name| self.locks.by_name.get(name)?.queue.keys().next());
-        first.map(|position| self.priority(position.locker)).min()
+        first.map(|place| self.priority(place.locker)).min()
     }
 
     /// Returns the youngest of the lockers that hold `name`.

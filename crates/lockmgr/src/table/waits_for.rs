@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    lock::{Blocker, QueuePosition},
+    lock::{Blocker, QueuePlace},
     state::TableState,
 };
 use crate::{
@@ -18,9 +18,9 @@ use crate::{
     command::MAX_REPORTED_EDGES,
 };
 
-/// For each name, the highest queue position at which a search has visited an exclusive request.
+/// For each name, the highest queue place at which a search has visited an exclusive request.
 /// That request waits for all holders and all requests before it, so those need no second scan.
-type Scanned<'a> = BTreeMap<&'a Name, QueuePosition>;
+type Scanned<'a> = BTreeMap<&'a Name, QueuePlace>;
 
 impl TableState {
     /// Returns the outgoing edges of `request_id.locker`, if it is waiting.
@@ -51,16 +51,16 @@ impl TableState {
             };
 
             match scanned.get(&claim.name) {
-                None => edges.extend(lock.blockers(claim.position, claim.mode).map(edge)),
-                Some(&last) if last < claim.position => {
-                    let unscanned = (Bound::Included(last), Bound::Excluded(claim.position));
+                None => edges.extend(lock.blockers(claim.place, claim.mode).map(edge)),
+                Some(&last) if last < claim.place => {
+                    let unscanned = (Bound::Included(last), Bound::Excluded(claim.place));
                     edges.extend(lock.conflicts(unscanned, claim.mode).map(edge));
                 }
                 Some(_) => continue,
             }
 
             if claim.mode == LockMode::X {
-                scanned.insert(&claim.name, claim.position);
+                scanned.insert(&claim.name, claim.place);
             }
         }
         edges

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Separates a scenario's random choices from the simulator's.
-const RNG_STREAM: u64 = 9;
+const RNG_FORK: u64 = 9;
 
 /// One run of a scenario.
 struct Scenario {
@@ -40,7 +40,7 @@ impl Scenario {
         plan.profile = profile;
         let mut world = cluster.into_world(plan);
         world.start();
-        Self { world, rng: Rng::new(seed).fork(RNG_STREAM), last_request_id: 1 }
+        Self { world, rng: Rng::new(seed).fork(RNG_FORK), last_request_id: 1 }
     }
 
     fn run_millis(&mut self, millis: u64) {

@@ -307,7 +307,7 @@ impl Router {
         let max_attempts = if is_redirected { members.len() } else { 2 * members.len() };
         let should_refresh = search.failed_attempts.is_multiple_of(max_attempts);
         // If each attempt runs into its timeout, the request has no time to try every replica
-        // twice. So turn to an old owner after the first round.
+        // twice. So turn to an old owner after trying each replica once.
         let should_redirect = should_refresh || search.failed_attempts == members.len();
 
         let delay = search.backoff.after_failure(&mut self.rng);

@@ -22,7 +22,7 @@
 //!
 //! - **Ordered listing.** [`Client::scan`] returns keys in byte order, at a cost that depends on the
 //!   result.
-//! - **Expiry by the log.** All replicas delete an expired key at the same position, and never before
+//! - **Expiry by the log.** All replicas delete an expired key in the same slot, and never before
 //!   its deadline by the clocks of a majority.
 //! - **Complete watches.** A [`Watch`] returns each change once and in order, or says
 //!   that it has fallen behind. A transaction makes one change for each key that it writes.

@@ -276,8 +276,8 @@ impl FaultClasses {
 }
 
 // Arbitrary numbers that derive independent random streams from one seed.
-const COMMON_FAULTS_STREAM: u64 = 0x57_0A_4D;
-const RARE_FAULT_STREAM: u64 = 0x0D_D1_7E;
+const COMMON_FAULTS_FORK: u64 = 0x57_0A_4D;
+const RARE_FAULT_FORK: u64 = 0x0D_D1_7E;
 
 impl FaultPlan {
     /// Returns a plan with a reliable network and no faults.
@@ -297,7 +297,7 @@ impl FaultPlan {
     /// One seed in twenty has no faults, and one in twenty has a single class.
     #[must_use]
     pub fn random(seed: u64, nodes: &[NodeId], duration: Duration) -> Self {
-        let mut rng = Rng::new(seed).fork(COMMON_FAULTS_STREAM);
+        let mut rng = Rng::new(seed).fork(COMMON_FAULTS_FORK);
         let mut plan = Self::fault_free(seed, duration);
         let classes = FaultClasses::random(&mut rng);
         plan.profile = LinkProfile::random(&mut rng, classes);
@@ -334,7 +334,7 @@ impl FaultPlan {
     /// Sometimes adds one rare fault: a delayed link, a deaf or slow node, a lost disk, or
     /// staggered isolation.
     fn add_rare_fault(&mut self, seed: u64, nodes: &[NodeId], duration: Duration) {
-        let mut rng = Rng::new(seed).fork(RARE_FAULT_STREAM);
+        let mut rng = Rng::new(seed).fork(RARE_FAULT_FORK);
         let node = random_node(&mut rng, nodes);
         let peer = random_node(&mut rng, nodes);
         let start = Time::ZERO.plus(rng.between(Duration::from_millis(50), duration / 2));

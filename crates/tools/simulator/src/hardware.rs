@@ -5,7 +5,7 @@ use std::time::Duration;
 use protocol::{NodeId, Rng, Time};
 
 /// Derives the hardware's random stream from the seed. The number is arbitrary.
-const HARDWARE_STREAM: u64 = 0x4A_2D;
+const HARDWARE_FORK: u64 = 0x4A_2D;
 
 /// Links and disks that work, but slowly. A system must finish its work on them.
 ///
@@ -78,7 +78,7 @@ impl Hardware {
     /// Draws round trips of up to 300 ms, links of 8 Mbit/s or more, and syncs of up to 300 ms.
     #[must_use]
     pub fn random(seed: u64, nodes: &[NodeId]) -> Self {
-        let mut rng = Rng::new(seed).fork(HARDWARE_STREAM);
+        let mut rng = Rng::new(seed).fork(HARDWARE_FORK);
         let mut one_of = |values: [u64; 4]| values[rng.below(4) as usize];
         Self {
             round_trip: Duration::from_millis(one_of([0, 20, 175, 300])),

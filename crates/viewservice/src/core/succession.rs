@@ -48,7 +48,7 @@ impl ViewState {
     /// Handles a validated ping and returns the records to save. The view changes at most once.
     pub fn on_ping(&mut self, ping: &Ping, suspicions: &Suspicions) -> Vec<Record> {
         let mut records = Vec::new();
-        if let Some(record) = self.record_adoption(ping) {
+        if let Some(record) = self.note_adoption(ping) {
             records.push(record);
         }
 
@@ -69,7 +69,7 @@ impl ViewState {
     ///
     /// Only the primary's ping with the current view's number counts. It acknowledges if the backup
     /// is initialized, or if there is none. Returns a record if the state has changed.
-    pub(super) fn record_adoption(&mut self, ping: &Ping) -> Option<Record> {
+    pub(super) fn note_adoption(&mut self, ping: &Ping) -> Option<Record> {
         let is_current_primary =
             self.view.role(ping.member()) == ViewRole::Primary && ping.view == self.view.number;
         let acknowledges = ping.is_backup_initialized || self.view.backup.is_none();

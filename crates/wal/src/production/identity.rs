@@ -112,7 +112,7 @@ impl DiskIdentity {
         let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
         if !names.iter().any(|name| name == IDENTITY_FILE) {
-            // A new node must not adopt files that an earlier node has left.
+            // A new node must not take over files that an earlier node has left.
             let is_node_file = |name: &&String| {
                 segment_number(name).is_some() || name.starts_with("snap-") || *name == CLUSTER_FILE
             };

@@ -149,7 +149,7 @@ fn read_only_disk_rejects_writes() {
 }
 
 #[test]
-fn new_node_does_not_adopt_files_of_an_old_one() {
+fn new_node_does_not_take_over_files_of_an_old_one() {
     for name in ["snap-00000000000000005000", "cluster"] {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(name), "old").unwrap();

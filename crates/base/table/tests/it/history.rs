@@ -1,4 +1,4 @@
-//! The record of a table's latest changes.
+//! The history of a table's latest changes.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ fn watched_table() -> Table {
 }
 
 #[test]
-fn position_outside_the_history_is_compacted() {
+fn version_outside_the_history_is_compacted() {
     let mut table = watched_table();
     for key in ["a", "b", "c"] {
         put(&mut table, key);

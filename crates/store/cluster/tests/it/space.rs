@@ -143,9 +143,9 @@ async fn resident_memory_stops_writes_and_locks_whatever_takes_it() {
     client.lock_session(Duration::from_secs(10)).await.unwrap();
 }
 
-/// Each refusal once left a record of its abort, until the client's session was full.
+/// Each refusal once left the status of its abort, until the client's session was full.
 #[tokio::test(start_paused = true)]
-async fn refused_transactions_leave_neither_records_nor_locks() {
+async fn refused_transactions_leave_neither_statuses_nor_locks() {
     let (mut simulation, _, resident) = start_with_memory(1).await;
     for machine in 4..=6 {
         simulation.start(machine).await;

@@ -85,24 +85,24 @@ pub fn prepare(client: u64, ops: &[(&str, Op)]) -> Command {
 
 /// What [`decide`] does with a prepared transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Ending {
     Commit,
     Abort,
 }
 
 /// Builds the `Decide` for shard 0.
-pub fn decide(client: u64, verdict: Verdict) -> Command {
+pub fn decide(client: u64, ending: Ending) -> Command {
     let decisions = vec![Decision {
         id: id(client),
         shard: ShardId(0),
-        commit: verdict == Verdict::Commit,
+        commit: ending == Ending::Commit,
         participants: PARTICIPANTS.into(),
     }];
     txn2pc::Command::Decide { decisions, can_wait: false }.into()
 }
 
 pub fn commit(client: u64) -> Command {
-    decide(client, Verdict::Commit)
+    decide(client, Ending::Commit)
 }
 
 /// Returns the response to an `Exec`.

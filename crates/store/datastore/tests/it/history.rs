@@ -12,7 +12,7 @@ use paxosrsm::StateMachine;
 use shardkv::{Gid, ShardId, transfer::TransferCursor};
 use txn2pc::Op;
 
-use crate::fixture::{Harness, Verdict, decide, exec, prepare, put};
+use crate::fixture::{Ending, Harness, decide, exec, prepare, put};
 
 fn start_watch(group: &mut Store, shards: &[u16]) {
     let response = group.apply(Command::StartWatch(shards.iter().copied().map(ShardId).collect()));
@@ -39,12 +39,12 @@ fn transaction_is_recorded_at_its_commit_and_an_abort_never() {
     let group = harness.group(1);
     start_watch(group, &[0]);
 
-    for (client, verdict) in [(1, Verdict::Abort), (2, Verdict::Commit)] {
+    for (client, ending) in [(1, Ending::Abort), (2, Ending::Commit)] {
         group.apply(prepare(client, &[("0a", Op::Append(b("x")))]));
         assert!(changes(group, &[(0, 0)]).is_idle());
         // A repeated decision adds no change.
-        group.apply(decide(client, verdict));
-        group.apply(decide(client, verdict));
+        group.apply(decide(client, ending));
+        group.apply(decide(client, ending));
     }
 
     let [(ShardId(0), change)] = &changes(group, &[(0, 0)]).changes[..] else {

@@ -26,7 +26,7 @@ use shardkv::{
 use shardmaster::ExpiredClients;
 use txn2pc::Op;
 
-use crate::fixture::{Harness, Verdict, decide, exec, from_shardkv, id, prepare, restarted, write};
+use crate::fixture::{Ending, Harness, decide, exec, from_shardkv, id, prepare, restarted, write};
 
 /// A size of the state at which the bytes that go unreported hardly matter.
 const LARGE_STATE_BYTES: u64 = 1 << 20;
@@ -187,8 +187,8 @@ fn prepared_transactions_are_counted_until_they_are_decided() {
                 vec![on_own_keys(client, count, &op, |ops| prepare(client, ops))]
             });
             for client in 1..=clients {
-                let verdict = if client % 2 == 0 { Verdict::Commit } else { Verdict::Abort };
-                group.apply(decide(client, verdict));
+                let ending = if client % 2 == 0 { Ending::Commit } else { Ending::Abort };
+                group.apply(decide(client, ending));
             }
         }
     }

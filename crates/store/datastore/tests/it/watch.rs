@@ -57,7 +57,7 @@ fn full_replies_skip_nothing_and_starve_no_shard() {
 }
 
 #[test]
-fn position_outside_the_history_is_compacted() {
+fn version_outside_the_history_is_compacted() {
     let mut table = watched_table();
     for key in ["a", "b", "c"] {
         put(&mut table, key);

@@ -451,7 +451,7 @@ Example:
   synod txn status 17-5c0e93d1a47b2f68.4@3,77
 
 Exits with 0 if the transaction committed, 4 if it aborted, and 5 if it is pending or unknown.
-Unknown means that there is no record of it: it was never prepared, or its record was discarded
+Unknown means that no shard stores its status: it was never prepared, or the status was discarded
 after it committed or aborted. If a server that is needed does not answer, the command says so
 and also exits with 5.";
 

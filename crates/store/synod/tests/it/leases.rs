@@ -12,7 +12,7 @@ use crate::harness::{
 };
 
 /// Waits until group 1 has answered a read under a lease. `status` makes such a read.
-fn lease_holder(cluster: &TestCluster) -> NodeId {
+fn leader_with_lease(cluster: &TestCluster) -> NodeId {
     let has_used_lease = |report: &Value| {
         let consensus = &report["replica"]["consensus"];
         report["group"] == 1
@@ -40,7 +40,7 @@ fn start_with_leases() -> TestCluster {
 #[test]
 fn stopped_leader_answers_no_stale_read_when_it_continues() {
     let cluster = start_with_leases();
-    let leader = lease_holder(&cluster);
+    let leader = leader_with_lease(&cluster);
     let mut reader = BackgroundProcess::start(&mut cluster.command("shell -o plain"));
     reader.send_input("get k\n");
     reader.wait_for_output("old");
@@ -77,7 +77,7 @@ fn stopped_leader_answers_no_stale_read_when_it_continues() {
 fn nodes_may_differ_in_the_option() {
     let mut cluster = start_with_leases();
     cluster.kill(NODES[2]).unwrap();
-    let leader = lease_holder(&cluster);
+    let leader = leader_with_lease(&cluster);
     cluster.leader_lease = false;
     cluster.start(NODES[2]).unwrap();
     cluster.kill(leader).unwrap();

@@ -134,7 +134,7 @@ fn transaction_applies_all_steps_or_none() {
 
     store.run_ok("txn run 'if ada exists'");
     wait_until("nothing is pending", || store.run_ok("txn pending").is_empty());
-    // Without a record the outcome is unknown. This store has issued no such id, so it cannot abort it.
+    // Without a stored status the outcome is unknown. This store has issued no such id, so it cannot abort it.
     assert_eq!(exit_code(&store.run("txn status 99.1")), 5);
     assert_eq!(exit_code(&store.run("txn resolve 99.1@0,1")), 5);
 }

@@ -36,7 +36,7 @@ use crate::simulation::{
 };
 
 /// The maximum number of sessions, and of votes, that a shard shows.
-const MAX_SHOWN_RECORDS: usize = 2;
+const MAX_SHOWN_ROWS: usize = 2;
 
 /// The latest operation of a client.
 struct Activity {
@@ -475,7 +475,7 @@ fn shard_view(
         to: to.map(|gid| gid.to_string()),
         entries: entries(table.iter_from(&[]).map(|(key, entry)| (key, entry.value))),
         locks: LAYERS.iter().flat_map(|layer| layer.locks(attachment)).collect(),
-        sessions: latest.take(MAX_SHOWN_RECORDS).map(session_text).collect(),
+        sessions: latest.take(MAX_SHOWN_ROWS).map(session_text).collect(),
         votes: LAYERS.iter().flat_map(|layer| layer.votes(attachment)).collect(),
     }
 }

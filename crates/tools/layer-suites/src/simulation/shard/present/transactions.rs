@@ -12,8 +12,8 @@ use txn2pc::{
 };
 
 use super::{
-    Activity, LayerPresenter, MAX_SHOWN_RECORDS, Machine, Node, ShardedStore, describe,
-    lacks_shard, other_reply, request, wrong_group,
+    Activity, LayerPresenter, MAX_SHOWN_ROWS, Machine, Node, ShardedStore, describe, lacks_shard,
+    other_reply, request, wrong_group,
 };
 use crate::simulation::present::{other, rules, text, value_text};
 
@@ -151,7 +151,7 @@ impl LayerPresenter for Txn2pc {
 
         let votes = txns.intents.keys().map(|id| (*id, "yes")).chain(decided);
         let view = |(id, state)| VoteView { txn: format!("T{id}"), state };
-        votes.take(MAX_SHOWN_RECORDS).map(view).collect()
+        votes.take(MAX_SHOWN_ROWS).map(view).collect()
     }
 
     // The leader's queue is private to its scheduler, so the waiters follow from the requests.
