@@ -34,8 +34,8 @@ const LIST_HINT: &str =
     "write the id of each group that this node has ever hosted into that file, one on each line";
 
 /// The next step if one replica is damaged. Giving up the node would weaken its other groups too.
-pub(crate) const DAMAGED_REPLICA_HINT: &str =
-    "move the damaged group's subdirectory out of --data, and leave that group out of --groups";
+pub(crate) const DAMAGED_REPLICA_HINT: &str = "move the damaged group's subdirectory out of --data, and leave that group out of --groups, \
+     or go on without the node if it has no other group";
 
 /// The locked subdirectories of a node. Dropping them before [`keep`](Self::keep) removes the new ones.
 pub(crate) struct GroupDirs {
@@ -270,7 +270,8 @@ fn omitted_group_error(path: &Path, group: Gid) -> CliError {
 fn all_replicas_lost_error(root: &Path) -> CliError {
     let message = format!(
         "{} has lost the subdirectories of all its groups: put them back, or go on without this \
-         node; if none of those groups has ever joined the store, use --bootstrap with a new --data",
+         node; if none of those groups has ever joined the store, create all their nodes again, with \
+         --bootstrap and a new --data",
         root.display()
     );
     CliError::new(Exit::Environment, message)

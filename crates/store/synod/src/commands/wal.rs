@@ -273,10 +273,15 @@ fn scan_log(dir: &Path) -> Result<(Inspection, u64), CliError> {
 /// Reads the cluster file, or says why the node cannot start with it.
 fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, String> {
     let DiskIdentity { node, disk, .. } = report.identity;
+    let path = dir.join(CLUSTER_FILE).display().to_string();
     let problem = match ClusterFile::open(Arc::new(RealDisk::read_only(dir)), node, disk) {
         Err(OpenError::WrongIdentity { .. }) => "belongs to another disk",
         Err(error) => return Err(inspect_error(dir, error).message),
-        Ok(file) if is_of_another_group(dir, &file) => "belongs to another group",
+        Ok(file) if is_of_another_group(dir, &file) => {
+            // The replica may be intact, so the usual advice would give up too much.
+            let hint = "put each subdirectory back under its own name";
+            return Err(format!("{path} belongs to another group: {hint}"));
+        }
         // A service creates the file before its first record.
         Ok(file) if file.exists() || !report.has_had_records() => return Ok(file),
         Ok(file) if matches!(Service::of(dir), Ok(None)) => return Ok(file),
@@ -284,7 +289,7 @@ fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, Str
     };
     let hint =
         repair_hint(dir, "restore this node's file from a backup, or treat its disk as lost");
-    Err(format!("{} {problem}: {hint}", dir.join(CLUSTER_FILE).display()))
+    Err(format!("{path} {problem}: {hint}"))
 }
 
 /// Returns whether `dir` is a replica's subdirectory, and is named after another group than `file`.

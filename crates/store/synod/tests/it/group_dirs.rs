@@ -165,7 +165,7 @@ fn mistyped_only_group_leads_to_a_new_directory() {
     // Leaving the group out of --groups cannot help a node that has no other.
     node.rename("group-7", "../saved");
     for groups in ["1", "7"] {
-        node.assert_refused(groups, "has ever joined the store, use --bootstrap with a new --data");
+        node.assert_refused(groups, "has ever joined the store, create all their nodes again");
     }
 }
 
@@ -189,7 +189,8 @@ fn exchanged_subdirectories_are_refused() {
     node.rename("saved", "group-1");
 
     node.assert_refused("1,2", "belongs to group 2, not to group 1");
-    assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, "another group");
+    let message = "another group: put each subdirectory back under its own name";
+    assert_fails(&node.host.run("wal verify data"), EXIT_CHECK_FAILED, message);
 }
 
 #[test]
