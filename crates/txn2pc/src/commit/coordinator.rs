@@ -58,7 +58,7 @@ enum Purpose {
 /// | resolver | outcome | phase |
 /// |---|---|---|
 /// | no | no | collecting the votes, or the results of a commit that a resolver has found |
-/// | yes | no | a vote is missing, so the resolver determines the decision |
+/// | yes | no | the resolver determines the decision, or delivers a commit whose results are missing |
 /// | yes | yes | the resolver delivers the decision |
 /// | no | yes | finished |
 #[derive(Clone, Debug)]

@@ -362,8 +362,8 @@ fn known_reads(members: &[Member]) -> Vec<Bytes> {
 
 /// Executes the first blocks, and returns their replies.
 ///
-/// A script blocks its thread, so blocks with a script run on a thread of their own. Other blocks run on
-/// the gateway's thread. There the work counts for the account `paced`, and pauses so that other
+/// A script blocks its thread, so a transaction with a script runs on a thread of its own. Any other runs
+/// on the gateway's thread. There the work counts for the account `paced`, and pauses so that other
 /// connections get their turns.
 async fn execute(
     mut transaction: Transaction,

@@ -1,6 +1,6 @@
 //! Draws the parameters and the fault plan of a random run of the replicated store.
 //!
-//! Limits are drawn as powers of two, from tiny ones up, so that short runs reach each limit. All
+//! Most limits are drawn as powers of two, from tiny ones up, so that short runs reach each limit. All
 //! chances and rates are per mille.
 
 use std::time::Duration;
