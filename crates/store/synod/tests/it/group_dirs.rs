@@ -296,9 +296,11 @@ fn other_commands_recognize_the_directory() {
     assert!(!host.run_ok("wal dump data/group-2").contains("undecodable"));
 
     let other_node = node.line("1,2").replace("--id 1 --peers 1=", "--id 2 --peers 2=");
+    let other_node_and_group = other_node.replace("--groups 1,2", "--groups 3");
     let in_subdirectory = node.line("1").replace("--data data", "--data data/group-1");
     for (line, message) in [
         (&*other_node, "belongs to node n1"),
+        (&other_node_and_group, "belongs to node n1"),
         (&in_subdirectory, "belongs to a single replica"),
         ("serve kvpaxos --id 1 --data data/group-1", "belongs to `synod serve shardkv`"),
         ("start --listen 127.0.0.1:0 --data data", "belongs to `synod serve`"),
