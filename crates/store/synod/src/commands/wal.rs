@@ -140,7 +140,9 @@ fn verify_replicas(dir: &Path, replicas: &[PathBuf], format: Format) -> Result<(
             let hint = if data_dir::is_of_start(dir) {
                 data_dir::rebuild_hint(dir)
             } else {
-                "put it back, or verify the other subdirectories one at a time".to_owned()
+                "put it back or, if the node has given up that group, verify the other \
+                 subdirectories one at a time"
+                    .to_owned()
             };
             let message = format!("{} is missing or empty: {hint}", replica.display());
             return Err(CliError::new(Exit::CheckFailed, message));
