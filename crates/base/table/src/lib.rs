@@ -12,7 +12,7 @@
 //! assert_eq!(entry.version, Version(2));
 //! ```
 //!
-//! Every change goes through [`Table::write`] and takes the next version, so a version never
+//! Every new change goes through [`Table::write`] and takes the next version, so a version never
 //! repeats, even if its key is deleted and created again. A clone shares its contents with the
 //! original, so a snapshot needs no pause. There is no I/O, clock or consensus here.
 //!

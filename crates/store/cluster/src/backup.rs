@@ -91,13 +91,17 @@ pub struct Header {
 impl Header {
     /// Returns the token above which a store continues if this backup is restored into it at `now`.
     ///
-    /// The result is at least [`last_token`](Self::last_token), whatever the clocks say. Resources may
-    /// have seen later tokens too, from the old store or after another restore. No store issues a token
-    /// in every microsecond, so the time in microseconds has outrun these, unless a
-    /// [recovery](crate::recovery) has skipped tokens after a restore.
+    /// The result is at least [`last_token`](Self::last_token), whatever the clocks say. But resources may
+    /// have seen later tokens too, and no store issues a token in every microsecond. So the result is the
+    /// greater of two bounds:
     ///
-    /// The time is not added to `last_token`, or five restores in a row would pass 2⁵³, beyond which
-    /// JavaScript and Lua cannot tell tokens apart.
+    /// - `last_token` plus the backup's age in microseconds exceeds what the old store has issued since
+    ///   the backup. A backup with the token 500 that is two seconds old has the bound 2,000,500.
+    /// - `now` in microseconds exceeds the tokens of a store that was restored earlier, unless a
+    ///   [recovery](crate::recovery) has skipped tokens after that restore.
+    ///
+    /// Adding `now` to `last_token` would be simpler. But five restores in a row would then pass 2⁵³, beyond
+    /// which JavaScript and Lua cannot tell tokens apart.
     #[must_use]
     pub fn token_floor(&self, now: Timestamp) -> Token {
         let age = now.0.saturating_sub(self.time.0);

@@ -341,7 +341,8 @@ impl TxnWorker {
             Err(txn2pc::Error::OutcomeUnknown(handle)) => {
                 self.shared.in_doubt.borrow_mut().push(InDoubt { handle, history_index: None });
             }
-            // Not applied: the balance was too low, or the store was unreachable.
+            // The balance was too low, or the transfer has failed or is forgotten. Either way the
+            // sum of the accounts must stay the same.
             Ok(false) | Err(_) => {}
         }
     }

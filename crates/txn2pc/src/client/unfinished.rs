@@ -1,6 +1,14 @@
 //! Runs each [`TxnAttempt`] to its end in the background, and bounds the number of those that
 //! cannot end.
 //!
+//! An attempt goes through up to three stages:
+//!
+//! 1. Its coordinator collects the votes, while the caller waits.
+//! 2. The caller has the outcome, or has timed out. The transaction now counts as *unfinished*, and the
+//!    coordinator delivers the decision.
+//! 3. The coordinator has given up, because a group does not answer. The attempt then takes turns with
+//!    the other attempts in this stage, and tries again until every shard has confirmed the decision.
+//!
 //! This file has the only two places that close a transaction's id: before any vote is requested
 //! ([`UnusedId`]), and after the attempt has given the id back.
 
@@ -67,9 +75,9 @@ impl Drop for UnusedId {
 /// What a client keeps of its transactions after they have returned to their callers.
 #[derive(Default)]
 pub(super) struct Unfinished {
-    /// The number of running coordinators.
+    /// The number of running coordinators: the attempts in stages 1 and 2.
     coordinators: watch::Sender<usize>,
-    /// The number that [`max_unfinished`](crate::Limits::max_unfinished) bounds.
+    /// The number of attempts in stages 2 and 3, which [`max_unfinished`](crate::Limits::max_unfinished) bounds.
     count: AtomicUsize,
     /// Makes the attempts whose coordinators have given up run one at a time, in turn.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -143,13 +151,14 @@ impl Client {
         unfinished.count.fetch_add(1, Relaxed);
         let _ = caller.send(runner.task.outcome().cloned());
 
-        // Deliver the decision. The attempt gives its id back only if every shard has confirmed it.
+        // Deliver the decision. The attempt gives its id back only if every shard has confirmed the
+        // decision. Otherwise `into_id` returns the attempt itself, to be tried again.
         runner.finish().await;
         let ended = runner.task.into_id();
         if is_unknown || ended.is_err() {
-            // The id stays open for long, so the shards discard this client's later statuses only
-            // when a session is full. A new client id saves that memory, but nothing depends on
-            // getting one.
+            // A shard normally discards the statuses below the client's lowest open id. This id will
+            // stay open for long, so later statuses would pile up until the session is full. Under a
+            // new client id they do not. That only saves memory, so a failure is ignored.
             let store = self.store.clone();
             let renewal = async move {
                 let _ = store.replace_id(id.client).await;
@@ -174,7 +183,7 @@ impl Client {
     ) -> BoxFuture<'static, ()> {
         self.environment().trace("coordinator gave up");
 
-        // The task holds the client only weakly between its turns, so that the client can be dropped.
+        // While the task waits for its turn, it holds the client only weakly, so that the client can be dropped.
         let shared = Arc::downgrade(&self.shared);
         let mut store = self.store.clone();
         store.timeout = self.shared.limits.recovery_timeout;

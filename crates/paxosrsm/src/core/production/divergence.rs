@@ -56,8 +56,10 @@ enum Finding {
 pub(in crate::core) struct Comparison {
     /// One element for each index, the latest first.
     recent: VecDeque<EntryHashes>,
-    /// The value of `applied` at the last two reports, the older first.
-    reported: [Slot; 2],
+    /// The value of `applied` at the last report.
+    last_report: Slot,
+    /// The value of `applied` at the report before the last.
+    previous_report: Slot,
     /// The index at which each difference was first seen.
     differences: BTreeMap<(NodeId, Subject), Slot>,
 }
@@ -148,18 +150,21 @@ impl<C: Consensus> Replica<C> {
     /// have applied its entry the first time.
     pub(in crate::core) fn send_hashes(&mut self, fx: &mut Effects<Self>) {
         let Some(membership) = self.consensus.membership() else { return };
-        let Comparison { recent, reported, differences } = &mut self.comparison;
+        let Comparison { recent, last_report, previous_report, differences } = &mut self.comparison;
         differences.retain(|(peer, _), _| membership.member(*peer).is_some());
 
-        let [before_last, last] = *reported;
+        // Add a checksum of the state to the latest entry, unless the last report has done so. If the
+        // group now falls quiet, all replicas stop at this index, and can compare their states there.
         let applied = self.applied;
-        *reported = [last, applied];
-        if applied != last && !self.backlog.is_within_entry() {
-            // The replicas of a quiet group are at the same index.
+        if applied != *last_report && !self.backlog.is_within_entry() {
             recent[0].state = self.application.checksum();
         }
 
-        let count = (applied.0 - before_last.0).clamp(1, MAX_ENTRIES as u64) as usize;
+        // Report the entries of the last two intervals, and in a quiet group still the latest entry.
+        let count = (applied.0 - previous_report.0).clamp(1, MAX_ENTRIES as u64) as usize;
+        *previous_report = *last_report;
+        *last_report = applied;
+
         for (peer, _) in membership.members().filter(|(peer, _)| *peer != self.config.me) {
             let recent = recent.iter().take(count).copied().collect();
             fx.send_immediately(peer, PeerHashes { applied, recent });
