@@ -5,10 +5,9 @@ use std::{rc::Rc, time::Duration};
 use cluster::registry::{FIRST_SET, GroupId};
 use futures_util::future::join_all;
 use tokio::time::sleep;
+use virtual_hardware::{disk::Condition, event_log::tell};
 
 use crate::{
-    disk::Condition,
-    event_log::tell,
     faults::{Cut, OUTAGES, Outage, within},
     machine::Machine,
     world::{DOWN_AFTER, World, names},

@@ -12,9 +12,9 @@ use tokio::{
     task::{JoinHandle, spawn_local},
     time::{Instant, sleep},
 };
+use virtual_hardware::event_log::tell;
 
 use crate::{
-    event_log::tell,
     machine::Machine,
     world::{World, names},
 };

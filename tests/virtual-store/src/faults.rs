@@ -6,10 +6,9 @@ use cluster::{Client, registry::FIRST_SET};
 use futures_util::future::join_all;
 use protocol::Gid;
 use tokio::time::{sleep, timeout};
+use virtual_hardware::{disk::Condition, event_log::tell};
 
 use crate::{
-    disk::Condition,
-    event_log::tell,
     machine::Machine,
     world::{World, names},
 };

@@ -15,6 +15,7 @@ use std::{
 use cluster::{
     Client, Config, Node, NodeError,
     probe::{Hosted, Probe, client_obstacle},
+    storage::NodeFile,
 };
 use net::{Addr, Network};
 use protocol::{Gid, NodeId};
@@ -23,12 +24,12 @@ use tokio::{
     task::{JoinHandle, spawn_local},
     time::sleep,
 };
-
-use crate::{
+use virtual_hardware::{
     disk::Volume,
     event_log::{tell, trace},
-    workload::Workload,
 };
+
+use crate::{storage::VolumeStorage, workload::Workload};
 
 /// The time after which a process is started again that has exited with an error.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -84,14 +85,23 @@ impl Machine {
         [zone, ""].contains(&self.zone.get())
     }
 
+    /// Returns the data directory.
+    pub fn storage(&self) -> Arc<VolumeStorage> {
+        Arc::new(VolumeStorage { volume: self.volume.borrow().clone(), has_latency: true })
+    }
+
+    fn node_file(&self) -> Option<NodeFile> {
+        NodeFile::read(&*self.volume.borrow().disk("")).ok()
+    }
+
     /// Returns the id of the node in the directory.
     pub fn node(&self) -> Option<NodeId> {
-        Some(self.volume.borrow().node_file()?.id)
+        Some(self.node_file()?.id)
     }
 
     /// Returns the set of which the directory has replicas.
     pub fn set(&self) -> Option<Gid> {
-        Some(self.volume.borrow().node_file()?.replicas.first()?.set())
+        Some(self.node_file()?.replicas.first()?.set())
     }
 
     /// Returns whether the directory has replicas, but of another set than `set`.
@@ -113,7 +123,7 @@ impl Machine {
         let config = Config {
             listen: self.addr.clone(),
             zone: self.zone.get().to_owned(),
-            storage: self.volume.borrow().clone(),
+            storage: self.storage(),
             network: Arc::clone(&self.network),
             clock: Arc::new(clock),
             ..options
@@ -134,13 +144,13 @@ impl Machine {
         loop {
             let result = match Node::start(config.clone()).await {
                 Ok(mut node) => tokio::select! {
-                                    result = node.wait() => result,
-                                    () = self.serve(&workload) => unreachable!("a client works until it is stopped"),
-                _ = &mut signal => {
-                                        let _ = node.shutdown().await;
-                                        return;
-                                    }
-                                },
+                    result = node.wait() => result,
+                    () = self.serve(&workload) => unreachable!("a client works until it is stopped"),
+                    _ = &mut signal => {
+                        let _ = node.shutdown().await;
+                        return;
+                    }
+                },
                 Err(error) => Err(error),
             };
 

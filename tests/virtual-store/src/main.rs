@@ -14,12 +14,9 @@ mod placement;
 mod run;
 mod workload;
 
-// The simulated hardware
-mod disk;
-mod event_log;
-mod log;
+// The machines
 mod machine;
-mod network;
+mod storage;
 mod world;
 
 use std::{
@@ -30,12 +27,14 @@ use std::{
     sync::atomic::Ordering::Relaxed,
 };
 
+use virtual_hardware::{clock, event_log};
+
 const USAGE: &str = "usage: virtual-store --seed N [--trace] | --seeds A..B";
 
 fn main() -> Result<(), Box<dyn Error>> {
     // The runtime would otherwise catch the panic of a task.
     panic::set_hook(Box::new(|panic| {
-        eprintln!("{}at {:.3} s: {panic}", event_log::story(), event_log::now().as_secs_f64());
+        eprintln!("{}at {:.3} s: {panic}", event_log::story(), clock::now().as_secs_f64());
         process::exit(1);
     }));
 

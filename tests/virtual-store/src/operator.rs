@@ -1,6 +1,6 @@
 //! An operator who reads `synod status`, and does only what its sentences say.
 
-use std::{rc::Rc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use cluster::{
     health::{HealthLevel, Report},
@@ -9,10 +9,11 @@ use cluster::{
 };
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
+use virtual_hardware::event_log::tell;
 
 use crate::{
-    event_log::tell,
     machine::Machine,
+    storage::VolumeStorage,
     world::{TIMEOUT, World},
 };
 
@@ -188,8 +189,7 @@ impl World {
             machine.crash().await;
         }
 
-        let has_data =
-            |machine: &Machine| StoppedNode::open(machine.volume.borrow().clone()).is_ok();
+        let has_data = |machine: &Machine| StoppedNode::open(machine.storage()).is_ok();
         match machines.iter().find(|machine| has_data(machine)) {
             Some(survivor) => self.recover(survivor).await,
             None => self.give_up(set).await,
@@ -204,8 +204,9 @@ impl World {
     async fn recover(&self, survivor: &Machine) {
         tell(&format!("the operator recovers {survivor}"));
         survivor.crash().await;
-        let node =
-            StoppedNode::open(survivor.volume.borrow().without_latency()).expect("it has data");
+        let storage =
+            VolumeStorage { volume: survivor.volume.borrow().clone(), has_latency: false };
+        let node = StoppedNode::open(Arc::new(storage)).expect("it has data");
         let recovery = node.prepare(&self.network, &self.addrs(), TIMEOUT).await;
         let recovery =
             recovery.unwrap_or_else(|error| panic!("convergence: `recover` refuses: {error}"));

@@ -8,29 +8,31 @@
 use std::{
     error::Error,
     fmt,
-    hash::BuildHasher,
     sync::atomic::Ordering::Relaxed,
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use cluster::{Config, registry::FIRST_SET};
 use futures_util::future::join_all;
-use mad_turmoil::time::SimClocksGuard;
 use protocol::Rng;
-use rand::{SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 use tracing_subscriber::fmt::format::Writer;
+use virtual_hardware::{
+    clock::{self, now},
+    disk::INTERRUPTED_SYNCS,
+    event_log::{HASH, IS_TRACING, tell},
+};
 
 use crate::{
     acts::{ACTS, Act},
     checks::{CONSTANT_KEYS, RemoteClient},
-    disk::INTERRUPTED_SYNCS,
-    event_log::{HASH, IS_TRACING, START, hash, now, tell},
     gateway::RandomUsers,
     placement::Placement,
     world::{DOWN_AFTER, World},
 };
 
+/// The simulated time of day at which a run begins. A slow clock must not show a time before 1970.
+const START: Duration = Duration::from_secs(2 * 3600);
 /// The number of episodes with an act.
 const EPISODES: usize = 4;
 /// One seed in this many ends with a long outage of a set, which makes its run half as long again.
@@ -45,8 +47,7 @@ const MAX_FAULT: Duration = Duration::from_secs(14);
 
 /// Runs and checks one seed, and prints a summary. It seeds the randomness of the whole process.
 pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
-    mad_turmoil::rand::set_rng(StdRng::seed_from_u64(seed));
-    let _clocks = SimClocksGuard::init();
+    clock::take_over_process(seed);
     if IS_TRACING.load(Relaxed) {
         let time: fn(&mut Writer<'_>) -> fmt::Result =
             |out| write!(out, "{:>8.3}", now().as_secs_f64());
@@ -62,7 +63,7 @@ pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
         .build();
     sim.client("world", async move {
         sleep(START).await;
-        check_overrides().await?;
+        clock::begin_run().await;
         run_episodes(seed).await;
         // The nodes are still running, and the runtime would drop them outside of the simulation.
         std::process::exit(0)
@@ -198,25 +199,4 @@ async fn disturb(world: &World, act: Act) {
         world.random_fault(world.rng().between(Duration::ZERO, longest)).await;
     };
     tokio::join!(world.act(act, count > 0), join_all((0..count).map(fault)));
-}
-
-/// Checks that the simulation overrides the C library's clock. Also adds a random number to the
-/// run's hash, which then varies unless the library's randomness is overridden too.
-///
-/// A dependency update could break either override and make runs nondeterministic.
-async fn check_overrides() -> Result<(), Box<dyn Error>> {
-    const PAUSE: Duration = Duration::from_millis(7);
-    let real_start = Instant::now();
-    let simulated_start = tokio::time::Instant::now().into_std();
-    sleep(PAUSE).await;
-    let real_time = real_start.elapsed();
-    let simulated_time = simulated_start.elapsed();
-    if real_start != simulated_start || real_time != simulated_time || real_time != PAUSE {
-        let start = (real_start, simulated_start);
-        let elapsed = (real_time, simulated_time);
-        return Err(format!("the clock is not simulated: {start:?}, {elapsed:?}").into());
-    }
-
-    hash(std::hash::RandomState::new().hash_one(0_u64));
-    Ok(())
 }

@@ -17,11 +17,9 @@ use layer_suites::simulation::history::{
 };
 use protocol::Rng;
 use tokio::time::{sleep, timeout};
+use virtual_hardware::{clock::now, event_log::trace};
 
-use crate::{
-    event_log::{now, trace},
-    gateway::Lists,
-};
+use crate::gateway::Lists;
 
 const MIX: OperationMix = OperationMix { keys: 12, read_rate: 350, ..OperationMix::DEFAULT };
 const ACCOUNTS: u64 = 8;

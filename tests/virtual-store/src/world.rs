@@ -12,11 +12,9 @@ use cluster::{Admin, Config};
 use net::{Addr, FaultInjector, MemoryNetwork, Network};
 use protocol::{Gid, NodeId, Rng};
 use tokio::time::sleep;
+use virtual_hardware::{disk::Volume, network::HashedNetwork};
 
-use crate::{
-    disk::Volume, machine::Machine, network::HashedNetwork, placement::Placement,
-    workload::Workload,
-};
+use crate::{machine::Machine, placement::Placement, workload::Workload};
 
 /// The `--down-after` of all nodes.
 pub const DOWN_AFTER: Duration = Duration::from_secs(10);
@@ -98,7 +96,7 @@ impl World {
 
         let rng = self.rng.borrow().fork(2);
         let inner = self.links.wrap(Arc::clone(&self.network), name);
-        Arc::new(HashedNetwork { inner, rng: rng.into() })
+        Arc::new(HashedNetwork::new(inner, rng))
     }
 
     /// Returns the names of all machines and clients that there have ever been.

@@ -15,7 +15,9 @@ use super::{
     lasting::{Lasting, check_backup},
     wire::{Events, Redis, Reply, http},
 };
-use crate::{event_log::tell, world::World};
+use virtual_hardware::event_log::tell;
+
+use crate::world::World;
 
 /// The time after which an outage delays no request for another group, as the manual says.
 pub const SETTLE_TIME: Duration = Duration::from_secs(12);

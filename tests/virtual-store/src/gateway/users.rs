@@ -20,11 +20,9 @@ use super::{
     history::{Lists, Outcome, Step},
     wire::{Redis, Reply, Response, http},
 };
-use crate::{
-    event_log::{now, tell},
-    workload::Workload,
-    world::World,
-};
+use virtual_hardware::{clock::now, event_log::tell};
+
+use crate::{workload::Workload, world::World};
 
 const USERS_PER_GATEWAY: usize = 3;
 /// The time between two moments at which the users begin their requests.

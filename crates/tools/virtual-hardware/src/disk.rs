@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    io,
     ops::Range,
     sync::{
         Arc, Mutex, Weak,
@@ -11,15 +10,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    registry::GroupId,
-    storage::{NodeFile, Storage},
-};
 use futures_util::future::BoxFuture;
 use protocol::Rng;
 use tokio::{sync::watch, time::sleep};
 use wal::{
-    Disk, NodeStorage, OpenError, SimDisk,
+    Disk, NodeStorage, SimDisk,
     internals::{DiskFault, DiskOp, FaultKind},
     storage::SnapshotExecutor,
 };
@@ -39,7 +34,7 @@ const DIRECTORY_BYTES: u64 = 256 << 20;
 pub static INTERRUPTED_SYNCS: AtomicU64 = AtomicU64::new(0);
 
 /// The timing of a disk.
-pub struct Device {
+pub(crate) struct Device {
     rng: Mutex<Rng>,
     latency: Range<Duration>,
     is_hung: watch::Sender<bool>,
@@ -47,12 +42,12 @@ pub struct Device {
 
 impl Device {
     /// Returns a random number below `bound`.
-    pub fn below(&self, bound: u64) -> u64 {
+    pub(crate) fn below(&self, bound: u64) -> u64 {
         self.rng.lock().unwrap().below(bound)
     }
 
     /// Takes as long as one sync does.
-    pub fn sync(&self) -> BoxFuture<'static, ()> {
+    pub(crate) fn sync(&self) -> BoxFuture<'static, ()> {
         let latency = sleep(self.rng.lock().unwrap().between(self.latency.start, self.latency.end));
         let mut is_hung = self.is_hung.subscribe();
         Box::pin(async move {
@@ -62,8 +57,10 @@ impl Device {
     }
 }
 
+/// The state of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
+    /// The disk works.
     Sound,
     /// Syncs do not end.
     Hung,
@@ -73,6 +70,7 @@ pub enum Condition {
     Unwritable,
 }
 
+/// The data directory of one machine. Each of its subdirectories is a [`SimDisk`].
 pub struct Volume {
     device: Arc<Device>,
     condition: Mutex<Condition>,
@@ -83,6 +81,8 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Returns an empty directory on a new disk, which may be a slow one.
+    #[must_use]
     pub fn empty(mut rng: Rng) -> Arc<Self> {
         let latency = if rng.chance(SLOW_DISK_RATE) { SLOW_LATENCY } else { NORMAL_LATENCY };
         let device = Device { rng: rng.into(), latency, is_hung: watch::Sender::new(false) };
@@ -105,6 +105,7 @@ impl Volume {
         Arc::new(volume)
     }
 
+    /// Changes the state of the disk. The state outlasts a power cut.
     pub fn set(&self, condition: Condition) {
         *self.condition.lock().unwrap() = condition;
         self.device.is_hung.send_replace(condition == Condition::Hung);
@@ -153,14 +154,65 @@ impl Volume {
         Self::new(Arc::clone(&self.device), images.collect(), *self.condition.lock().unwrap())
     }
 
-    /// Returns the same files without latency, for a command that blocks until they are synced.
-    pub fn without_latency(self: &Arc<Self>) -> Arc<dyn Storage> {
-        Arc::new(Immediate(Arc::clone(self)))
+    /// Opens the subdirectory `name`, or with `""` the directory itself. Creates it if it is missing.
+    pub fn disk(&self, name: &str) -> Arc<dyn Disk> {
+        let mut disks = self.disks.lock().unwrap();
+        let disk = disks.entry(name.to_owned()).or_insert_with(|| {
+            let disk = SimDisk::new();
+            apply(*self.condition.lock().unwrap(), &disk);
+            disk
+        });
+        Arc::new(disk.clone())
     }
 
-    /// Returns the file of the node whose directory this is.
-    pub fn node_file(&self) -> Option<NodeFile> {
-        NodeFile::read(self.disks.lock().unwrap().get("")?).ok()
+    /// Returns the names of the subdirectories.
+    pub fn list(&self) -> Vec<String> {
+        self.disks.lock().unwrap().keys().filter(|name| !name.is_empty()).cloned().collect()
+    }
+
+    /// Returns the size of all files, in bytes.
+    pub fn used_bytes(&self) -> u64 {
+        let disks = self.disks.lock().unwrap();
+        let files = disks.values().filter_map(SimDisk::usage).flat_map(|usage| usage.files);
+        files.map(|file| file.len).sum()
+    }
+
+    /// Deletes a subdirectory.
+    pub fn remove(&self, name: &str) {
+        if let Some(disk) = self.disks.lock().unwrap().remove(name) {
+            self.removed.lock().unwrap().insert(name.to_owned(), disk);
+        }
+    }
+
+    /// Returns the options of a log on a volume. It has no thread, and its segments are small, so that
+    /// they are reused.
+    #[must_use]
+    pub fn log_config() -> wal::Config {
+        wal::Config { inline: true, segment_bytes: 32 << 10, ..wal::Config::default() }
+    }
+
+    /// Gives the log and the snapshots of a replica that was just opened the latency of this disk.
+    ///
+    /// # Panics
+    ///
+    /// If the replica does not use the log of `wal`.
+    pub fn add_latency(&self, replica: NodeStorage) -> NodeStorage {
+        let batched = Arc::new(Mutex::new(BatchedLog { log: replica.log, has_batch: false }));
+        self.logs.lock().unwrap().push(Arc::downgrade(&batched));
+
+        let wal = replica.wal.clone().expect("a log on disk");
+        let device = Arc::clone(&self.device);
+        let next = replica.recovered.last_lsn().0 + 1;
+        let log = Box::new(VirtualLog {
+            wal,
+            batched,
+            device: Arc::clone(&device),
+            timer: None,
+            unreported: next..next,
+        });
+
+        let snapshot_executor = SnapshotExecutor::Task(Arc::new(move || device.sync()));
+        NodeStorage { log, snapshot_executor, ..replica }
     }
 }
 
@@ -182,72 +234,5 @@ fn apply(condition: Condition, disk: &SimDisk) {
         }
         Condition::Unwritable => fail(disk, DiskOp::Write),
         Condition::Sound | Condition::Hung => {}
-    }
-}
-
-impl Storage for Volume {
-    fn disk(&self, name: &str) -> Result<Arc<dyn Disk>, OpenError> {
-        let mut disks = self.disks.lock().unwrap();
-        let disk = disks.entry(name.to_owned()).or_insert_with(|| {
-            let disk = SimDisk::new();
-            apply(*self.condition.lock().unwrap(), &disk);
-            disk
-        });
-        Ok(Arc::new(disk.clone()))
-    }
-
-    fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.disks.lock().unwrap().keys().filter(|name| !name.is_empty()).cloned().collect())
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        if let Some(disk) = self.disks.lock().unwrap().remove(name) {
-            self.removed.lock().unwrap().insert(name.to_owned(), disk);
-        }
-        Ok(())
-    }
-
-    /// The segments are small, so that they are reused.
-    fn log_config(&self, _: GroupId) -> wal::Config {
-        wal::Config { inline: true, segment_bytes: 32 << 10, ..wal::Config::default() }
-    }
-
-    fn adapt(&self, replica: NodeStorage) -> NodeStorage {
-        let batched = Arc::new(Mutex::new(BatchedLog { log: replica.log, has_batch: false }));
-        self.logs.lock().unwrap().push(Arc::downgrade(&batched));
-
-        let wal = replica.wal.clone().expect("a log on disk");
-        let device = Arc::clone(&self.device);
-        let next = replica.recovered.last_lsn().0 + 1;
-        let log = Box::new(VirtualLog {
-            wal,
-            batched,
-            device: Arc::clone(&device),
-            timer: None,
-            unreported: next..next,
-        });
-
-        let snapshot_executor = SnapshotExecutor::Task(Arc::new(move || device.sync()));
-        NodeStorage { log, snapshot_executor, ..replica }
-    }
-}
-
-struct Immediate(Arc<Volume>);
-
-impl Storage for Immediate {
-    fn disk(&self, name: &str) -> Result<Arc<dyn Disk>, OpenError> {
-        self.0.disk(name)
-    }
-
-    fn list(&self) -> io::Result<Vec<String>> {
-        self.0.list()
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.remove(name)
-    }
-
-    fn log_config(&self, group: GroupId) -> wal::Config {
-        self.0.log_config(group)
     }
 }

@@ -6,23 +6,17 @@ use std::{
     cell::RefCell,
     hash::{DefaultHasher, Hash, Hasher},
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    time::Duration,
 };
 
-/// The simulated time of day at which a run begins. A slow clock must not show a time before 1970.
-pub const START: Duration = Duration::from_secs(2 * 3600);
+use crate::clock::now;
 
+/// The hash of all events so far.
 pub static HASH: AtomicU64 = AtomicU64::new(0);
 /// Whether each event is printed.
 pub static IS_TRACING: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     static STORY: RefCell<String> = const { RefCell::new(String::new()) };
-}
-
-/// Returns the time since the start of the run.
-pub fn now() -> Duration {
-    turmoil::sim_elapsed().unwrap_or_default().saturating_sub(START)
 }
 
 /// Adds an event to the hash.
@@ -46,6 +40,8 @@ pub fn tell(event: &str) {
     STORY.with_borrow_mut(|story| *story += &format!("{:>8.3} {event}\n", now().as_secs_f64()));
 }
 
+/// Returns the story so far, and begins a new one.
+#[must_use]
 pub fn story() -> String {
     STORY.take()
 }

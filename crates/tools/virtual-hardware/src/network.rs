@@ -22,11 +22,17 @@ const UNUSUAL_RATE: u64 = 30;
 
 /// The network as one host sees it.
 pub struct HashedNetwork {
-    pub inner: FaultyNetwork,
-    pub rng: Mutex<Rng>,
+    inner: FaultyNetwork,
+    rng: Mutex<Rng>,
 }
 
 impl HashedNetwork {
+    /// Wraps a host's view of the links, which has their latency and cuts.
+    #[must_use]
+    pub fn new(inner: FaultyNetwork, rng: Rng) -> Self {
+        Self { inner, rng: rng.into() }
+    }
+
     fn rng(&self) -> Rng {
         Rng::new(self.rng.lock().unwrap().next_u64())
     }

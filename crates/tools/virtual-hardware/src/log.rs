@@ -24,20 +24,20 @@ use crate::disk::Device;
 /// The bound on the truncated records that the log keeps.
 const MAX_TRUNCATED_RECORDS: u64 = 16;
 
-pub struct VirtualLog {
-    pub wal: Arc<Wal>,
+pub(crate) struct VirtualLog {
+    pub(crate) wal: Arc<Wal>,
     /// Shared with the volume, which writes a batch without syncing it when the power fails.
-    pub batched: Arc<Mutex<BatchedLog>>,
-    pub device: Arc<Device>,
+    pub(crate) batched: Arc<Mutex<BatchedLog>>,
+    pub(crate) device: Arc<Device>,
     /// Ends when the present batch is on disk or, without one, when the durable mark is due.
-    pub timer: Option<BoxFuture<'static, ()>>,
+    pub(crate) timer: Option<BoxFuture<'static, ()>>,
     /// The LSNs that are durable, but not yet reported.
-    pub unreported: Range<u64>,
+    pub(crate) unreported: Range<u64>,
 }
 
-pub struct BatchedLog {
-    pub log: Box<dyn Log + Send>,
-    pub has_batch: bool,
+pub(crate) struct BatchedLog {
+    pub(crate) log: Box<dyn Log + Send>,
+    pub(crate) has_batch: bool,
 }
 
 impl Log for VirtualLog {

@@ -1,0 +1,19 @@
+//! A clock, disks and a network on which async code runs in virtual time, the same way for each seed.
+//!
+//! Servers run on it unchanged, with their real log, RPC and timers. It serves the simulation of the whole
+//! store (`tests/virtual-store`) and the verdicts on projects (`project-suites`), and names no layer above
+//! `wal`.
+//!
+//! **A program that uses this crate no longer has the system's clock.** So each run needs a process of its
+//! own, and a real server must not link the crate.
+//!
+//! # Where to start reading
+//!
+//! [`clock`] makes time and randomness repeatable. [`disk`] and [`network`] are the devices, and
+//! [`event_log`] shows whether two runs were the same.
+
+pub mod clock;
+pub mod disk;
+pub mod event_log;
+mod log;
+pub mod network;
