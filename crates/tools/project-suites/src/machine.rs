@@ -1,0 +1,126 @@
+//! The simulated hardware of one host, and the faults of single calls.
+
+use std::{
+    future::pending,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use anyhow::Context;
+use net::{Addr, Network};
+use project::{
+    NoReply,
+    machine::{CALL_EVENTS, Machine, Port, Transport, name, open_or_init},
+};
+use protocol::{Gid, NodeId, Rng};
+use tokio::time::sleep;
+use virtual_hardware::disk::Volume;
+use wal::NodeStorage;
+
+/// The share of calls on a lossy network that meet each of the four faults, per mille.
+const FAULT_RATE: u64 = 60;
+/// The longest time by which a lossy network delays a request or its copy.
+const MAX_DELAY: Duration = Duration::from_secs(3);
+
+/// A machine from one of its starts to its next crash.
+pub(crate) struct SimulatedMachine {
+    pub(crate) id: NodeId,
+    pub(crate) network: Arc<dyn Network>,
+    /// `None` on a client.
+    pub(crate) volume: Option<Arc<Volume>>,
+    /// Whether calls meet faults. All machines share it.
+    pub(crate) is_lossy: Arc<AtomicBool>,
+    pub(crate) seed: u64,
+}
+
+/// Returns the address of a port.
+pub(crate) fn addr(node: NodeId, port: Port) -> Addr {
+    format!("{}:{}", name(node), port as u8 + 1).into()
+}
+
+impl Machine for SimulatedMachine {
+    fn network(&self) -> Arc<dyn Network> {
+        Arc::clone(&self.network)
+    }
+
+    fn addr(&self, node: NodeId, port: Port) -> Addr {
+        addr(node, port)
+    }
+
+    fn open_storage(&self, name: &str, group: Gid) -> anyhow::Result<NodeStorage> {
+        let volume = self.volume.as_ref().context("a client has no disk")?;
+        let storage = open_or_init(volume.disk(name), self.id, group, Volume::log_config())?;
+        Ok(volume.add_latency(storage))
+    }
+
+    fn wrap_transport(&self, direct: Transport) -> Transport {
+        let is_lossy = Arc::clone(&self.is_lossy);
+        let rng = Mutex::new(Rng::new(self.seed));
+
+        Arc::new(move |to, envelope| {
+            let mut rng = rng.lock().unwrap();
+            let Some(fault) = CallFault::draw(&mut rng).filter(|_| is_lossy.load(Relaxed)) else {
+                return direct(to, envelope);
+            };
+
+            let request = envelope.summary.as_str();
+            let verb = fault.verb();
+            tracing::debug!(target: CALL_EVENTS, request, "[network {verb} {}] {request}", name(to));
+
+            let send_late = |envelope, delay| {
+                let direct = Arc::clone(&direct);
+                // In a task of its own, the request arrives even if the caller has given up by then.
+                tokio::spawn(async move {
+                    sleep(delay).await;
+                    direct(to, envelope).await
+                })
+            };
+            let delay = rng.between(Duration::ZERO, MAX_DELAY);
+            match fault {
+                CallFault::LoseRequest => Box::pin(pending()),
+                CallFault::LoseReply => {
+                    send_late(envelope, Duration::ZERO);
+                    Box::pin(pending())
+                }
+                CallFault::Delay => {
+                    let reply = send_late(envelope, delay);
+                    Box::pin(async { reply.await.unwrap_or(Err(NoReply)) })
+                }
+                CallFault::Duplicate => {
+                    send_late(envelope.clone(), delay);
+                    direct(to, envelope)
+                }
+            }
+        })
+    }
+}
+
+/// What a lossy network does to a call.
+#[derive(Clone, Copy)]
+enum CallFault {
+    LoseRequest,
+    LoseReply,
+    Delay,
+    Duplicate,
+}
+
+impl CallFault {
+    const ALL: [Self; 4] = [Self::LoseRequest, Self::LoseReply, Self::Delay, Self::Duplicate];
+
+    fn draw(rng: &mut Rng) -> Option<Self> {
+        rng.chance(FAULT_RATE * Self::ALL.len() as u64).then(|| rng.pick(&Self::ALL))
+    }
+
+    /// Returns the words before the name of the server.
+    fn verb(self) -> &'static str {
+        match self {
+            Self::LoseRequest => "loses the call to",
+            Self::LoseReply => "loses the reply of",
+            Self::Delay => "delays the call to",
+            Self::Duplicate => "will repeat the call to",
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! The faults of machines, disks and links.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering::Relaxed,
+    time::Duration,
+};
+
+use net::FaultInjector;
+use project::machine::name;
+use protocol::NodeId;
+use virtual_hardware::disk::Condition;
+
+use super::{Judged, World, millis, names};
+use crate::trace::{self, Kind};
+
+/// The share of ticks in which a lossy network stalls a link, per mille. That is three times a second.
+const STALL_RATE: u64 = 15;
+/// The longest stall of a link.
+const MAX_STALL: Duration = millis(400);
+
+/// One direction between two machines.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Link {
+    from: NodeId,
+    to: NodeId,
+}
+
+/// The state of all links. A link is blocked while it is cut or stalled.
+pub(super) struct Links {
+    pub(super) injector: FaultInjector,
+    cuts: BTreeSet<Link>,
+    /// The description of each fault that has made the `cuts`.
+    reasons: Vec<String>,
+    /// The end of each stall.
+    stalls: BTreeMap<Link, Duration>,
+}
+
+impl Links {
+    pub(super) fn new(injector: FaultInjector) -> Self {
+        Self { injector, cuts: BTreeSet::new(), reasons: Vec::new(), stalls: BTreeMap::new() }
+    }
+
+    /// Creates both links between two machines.
+    pub(super) fn connect(&self, a: NodeId, b: NodeId, latency: Duration) {
+        self.injector.delay(&name(a), &name(b), latency);
+        self.injector.delay(&name(b), &name(a), latency);
+    }
+
+    pub(super) fn has_cuts(&self) -> bool {
+        !self.cuts.is_empty()
+    }
+
+    fn cut(&mut self, senders: &[NodeId], receivers: &[NodeId]) {
+        for &from in senders {
+            for &to in receivers {
+                self.cuts.insert(Link { from, to });
+                self.update(Link { from, to });
+            }
+        }
+    }
+
+    fn update(&self, link: Link) {
+        if self.cuts.contains(&link) || self.stalls.contains_key(&link) {
+            self.injector.cut(&name(link.from), &name(link.to));
+        } else {
+            self.injector.heal(&name(link.from), &name(link.to));
+        }
+    }
+}
+
+/// Faults of machines.
+impl<Q: Judged> World<Q> {
+    /// Cuts the power of machines. Their tasks end, and their disks lose some of what was not synced.
+    pub(crate) fn crash(&mut self, machines: &[NodeId]) {
+        self.tell(format!("power cut: {}", names(machines)));
+        for &id in machines {
+            self.power_off(id);
+        }
+    }
+
+    /// Lets the disks of servers hang for a moment, and then cuts their power. A sync is over so soon that
+    /// a plain [`crash`](Self::crash) rarely meets one.
+    pub(crate) fn crash_during_sync(&mut self, servers: &[NodeId]) {
+        self.tell(format!("syncs hang: {}", names(servers)));
+        self.set_disks(servers, Condition::Hung);
+        self.pass_between(millis(50)..millis(400));
+        self.crash(servers);
+        self.set_disks(servers, Condition::Sound);
+    }
+
+    /// Starts those of the `servers` that are down and not destroyed.
+    pub(crate) fn restart(&mut self, servers: &[NodeId]) {
+        let mut down = servers.to_vec();
+        down.retain(|id| self.machines[id].runtime.is_none() && self.machines[id].volume.is_some());
+        if !down.is_empty() {
+            self.tell(format!("restart: {}", names(&down)));
+        }
+        for id in down {
+            self.start_server(id);
+        }
+    }
+
+    /// Takes servers away for good, with their disks.
+    pub(crate) fn destroy(&mut self, servers: &[NodeId]) {
+        self.tell(format!("destroyed for good: {}", names(servers)));
+        for &id in servers {
+            self.power_off(id);
+            self.machine(id).volume = None;
+        }
+    }
+
+    /// Stops the tasks and timers of machines, as a long garbage collection would. Messages wait for them.
+    pub(crate) fn pause(&mut self, machines: &[NodeId]) {
+        self.tell(format!("paused: {}", names(machines)));
+        for &id in machines {
+            let machine = self.machine(id);
+            machine.is_paused = machine.runtime.is_some();
+        }
+    }
+
+    /// Lets all paused machines continue. Their clocks show the present time.
+    pub(crate) fn resume(&mut self) {
+        let paused = self.machines_where(|machine| machine.is_paused);
+        if !paused.is_empty() {
+            self.tell(format!("resumed: {}", names(&paused)));
+        }
+        for id in paused {
+            self.machine(id).is_paused = false;
+            self.catch_up(id);
+        }
+    }
+
+    fn power_off(&mut self, id: NodeId) {
+        let machine = self.machine(id);
+        machine.is_paused = false;
+        let Some(runtime) = machine.runtime.take() else { return };
+
+        // The disk goes first, so that no destructor of the design can save anything.
+        machine.volume = machine.volume.take().map(|volume| volume.cut_power());
+        trace::set_running_machine(Some(id));
+        drop(runtime);
+        trace::set_running_machine(None);
+        self.clients.remove(&id);
+    }
+
+    fn set_disks(&mut self, servers: &[NodeId], condition: Condition) {
+        for volume in servers.iter().filter_map(|id| self.machines[id].volume.as_ref()) {
+            volume.set(condition);
+        }
+    }
+
+    fn machines_where(&self, holds: impl Fn(&super::Machine) -> bool) -> Vec<NodeId> {
+        self.machines.iter().filter(|(_, machine)| holds(machine)).map(|(&id, _)| id).collect()
+    }
+}
+
+/// Faults of the network. What is sent over a cut link arrives when the link heals, unless its connection
+/// has been given up by then.
+impl<Q: Judged> World<Q> {
+    /// Separates `side` from all other machines. Those in `side` still reach each other.
+    pub(crate) fn cut_off(&mut self, side: &[NodeId]) {
+        let others: Vec<_> =
+            self.machines.keys().copied().filter(|id| !side.contains(id)).collect();
+        self.links.cut(side, &others);
+        self.links.cut(&others, side);
+        self.tell_cut(format!("cut off from all others: {}", names(side)));
+    }
+
+    /// Cuts all links between a machine of `a` and one of `b`.
+    pub(crate) fn separate(&mut self, a: &[NodeId], b: &[NodeId]) {
+        self.links.cut(a, b);
+        self.links.cut(b, a);
+        self.tell_cut(format!("no link between {} and {}", names(a), names(b)));
+    }
+
+    /// Blocks all that the `senders` send to the `receivers`. Open connections still work the other way.
+    pub(crate) fn cut_one_way(&mut self, senders: &[NodeId], receivers: &[NodeId]) {
+        self.links.cut(senders, receivers);
+        self.tell_cut(format!("nothing gets from {} to {}", names(senders), names(receivers)));
+    }
+
+    /// Ends all cuts.
+    pub(crate) fn heal(&mut self) {
+        if self.links.has_cuts() {
+            self.tell("all links are healed");
+        }
+        self.links.reasons.clear();
+        for link in std::mem::take(&mut self.links.cuts) {
+            self.links.update(link);
+        }
+    }
+
+    /// Breaks the open connections between a machine of `a` and one of `b`, which loses what is on its way.
+    pub(crate) fn reset_connections(&mut self, a: &[NodeId], b: &[NodeId]) {
+        for &one in a {
+            for &other in b {
+                self.links.injector.reset(&name(one), &name(other));
+            }
+        }
+    }
+
+    /// Sets whether the network loses, delays and repeats calls, and stalls and breaks connections.
+    pub(crate) fn set_lossy(&mut self, is_lossy: bool) {
+        if self.is_lossy.swap(is_lossy, Relaxed) != is_lossy {
+            self.tell(if is_lossy { "the network is lossy" } else { "the network is reliable" });
+        }
+    }
+
+    pub(super) fn is_lossy(&self) -> bool {
+        self.is_lossy.load(Relaxed)
+    }
+
+    fn tell_cut(&mut self, reason: String) {
+        self.tell(&reason);
+        self.links.reasons.push(reason);
+    }
+
+    /// Begins and ends the stalls of a lossy network. They reach the layers that a project gives too,
+    /// whose messages are no calls of a host.
+    pub(super) fn disturb_links(&mut self) {
+        let ended: Vec<_> = self.links.stalls.extract_if(.., |_, end| *end <= self.now).collect();
+        for (link, _) in ended {
+            if self.draws.rng.chance(500) {
+                self.reset_connections(&[link.from], &[link.to]);
+                let text = format!("[network breaks the connections with {}]", name(link.from));
+                trace::record(Kind::Call, Some(link.to), text);
+            }
+            self.links.update(link);
+        }
+
+        if self.is_lossy() && self.draws.rng.chance(STALL_RATE) {
+            let machines: Vec<_> = self.machines.keys().copied().collect();
+            let rng = &mut self.draws.rng;
+            let link = Link { from: rng.pick(&self.program.servers), to: rng.pick(&machines) };
+            self.links.stalls.insert(link, self.now + rng.between(Duration::ZERO, MAX_STALL));
+            self.links.update(link);
+        }
+    }
+}
+
+/// Faults of all kinds.
+impl<Q: Judged> World<Q> {
+    /// Ends all faults, except that destroyed servers and crashed clients stay away.
+    pub(crate) fn repair(&mut self) {
+        self.set_lossy(false);
+        self.heal();
+        self.resume();
+        self.restart(&self.program.servers.clone());
+    }
+
+    /// Begins a random fault of one, some or all of the `servers`.
+    pub(crate) fn random_fault(&mut self, servers: &[NodeId]) {
+        let mut chosen = self.draws.shuffled(servers);
+        let count = self.draws.rng.pick(&[1, 1, 1, 2, servers.len()]);
+        chosen.truncate(count);
+        chosen.sort();
+
+        match self.draws.rng.below(6) {
+            0 => self.crash(&chosen),
+            1 => self.crash_during_sync(&chosen),
+            2 => self.pause(&chosen),
+            3 => {
+                let mut others = servers.to_vec();
+                others.retain(|server| !chosen.contains(server));
+                let clients = self.clients.keys().copied();
+                self.cut_one_way(&chosen, &clients.chain(others).collect::<Vec<_>>());
+            }
+            _ => {
+                let clients: Vec<_> = self.clients.keys().copied().collect();
+                chosen.extend(clients.into_iter().filter(|_| self.draws.rng.chance(300)));
+                self.cut_off(&chosen);
+            }
+        }
+    }
+
+    /// Describes the faults that are in force.
+    pub(super) fn describe_faults(&self) -> String {
+        let mut faults = self.links.reasons.clone();
+        let down = self.machines_where(|machine| machine.runtime.is_none());
+        let paused = self.machines_where(|machine| machine.is_paused);
+        for (state, machines) in [("down", down), ("paused", paused)] {
+            if !machines.is_empty() {
+                faults.push(format!("{state}: {}", names(&machines)));
+            }
+        }
+        if self.is_lossy() {
+            faults.push("the network is lossy".to_owned());
+        }
+
+        if faults.is_empty() { "none".to_owned() } else { faults.join("; ") }
+    }
+}
