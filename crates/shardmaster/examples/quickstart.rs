@@ -10,8 +10,7 @@ use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{NodeAddrs, Server};
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Client, ConfigNum, Connections, GroupIdentity, GroupMembers, JoiningGroup, Scheme, ShardId,
-    ShardMap, ShardMaster,
+    Client, ConfigNum, Connections, JoiningGroup, Scheme, ShardId, ShardMap, ShardMaster,
 };
 
 const SHARDS: u16 = 12;
@@ -39,9 +38,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Each join creates a configuration. The shardmaster never contacts a group, so these groups
     // need not run.
     for number in 1..=3 {
-        let members = GroupMembers::from([(NodeId(number * 10), format!("127.0.0.1:70{number}0"))]);
-        // A real group is asked for its identity; see the quickstart of `shardkv`.
-        let group = JoiningGroup { members, identity: GroupIdentity(number.into()) };
+        let group = JoiningGroup::new([(NodeId(number * 10), format!("127.0.0.1:70{number}0"))]);
         let num = client.join(Gid(u32::from(number)), group).await?;
         let map = client.map(None).await?;
         println!("{num}: {:?}", shards_by_group(&map));

@@ -1,15 +1,15 @@
-//! The async client of the shardmaster, used by operators and by clients of the sharded store.
+//! The async client of the shardmaster, for operators, for the servers of the groups, and for their clients.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use net::ClientError;
+use net::{Addr, ClientError, Identity, Network};
 use paxosrsm::{ClientId, Codec, sessions::Sessions};
 use protocol::NodeId;
 
 use crate::{
-    Change, Command, ConfigNum, Gid, JoiningGroup, Overview, Query, QueryResult, Refusal, Response,
-    ShardId, ShardMap, ShardMaster,
+    Change, Command, ConfigNum, ExpiredClients, Gid, GroupReport, JoiningGroup, Members,
+    NO_IDENTITY, Overview, Query, QueryResult, Refusal, Response, ShardId, ShardMap, ShardMaster,
 };
 
 /// Connections to the replicas of a shardmaster, which any number of clients can share.
@@ -20,6 +20,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The error of an operation, which tells whether the operation may have been applied.
 pub type Error = ClientError<Refusal>;
+
+/// The result of [`Client::next_map`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NextMap {
+    /// The configuration that the group must adopt next.
+    Found(ShardMap),
+    /// There is no configuration for the group. It has the latest one, has not joined yet, or has
+    /// left and is no longer listed.
+    NotYet,
+    /// The group has reported this later configuration as installed, or was declared lost by then.
+    ///
+    /// A replica that merely lags behind its group can ask again later. If the group's log lacks
+    /// this configuration, the group has lost its state and must stop serving.
+    Outdated(ConfigNum),
+}
 
 /// A shardmaster client with one request in flight.
 pub struct Client {
@@ -34,6 +49,21 @@ impl Client {
     pub fn new(connections: Connections, seed: u64) -> Self {
         let inner = paxosrsm::Client::with_connections(connections, seed);
         Self { timeout: inner.timeout, inner }
+    }
+
+    /// Creates the client of `node`, a replica of a group. Only such a client can
+    /// [report](Self::report_installed). `addrs` has the replicas of the shardmaster.
+    ///
+    /// It is [`new`](Self::new) with connections that name a node in the handshake.
+    #[must_use]
+    pub fn for_node(
+        node: NodeId,
+        network: Arc<dyn Network>,
+        addrs: BTreeMap<NodeId, Addr>,
+        seed: u64,
+    ) -> Self {
+        let identity = Identity::caller(Some(node));
+        Self::new(Connections::with_identity(network, identity, addrs, seed), seed)
     }
 
     /// Applies a change at most once, and returns the number of the new configuration.
@@ -98,6 +128,60 @@ impl Client {
         match self.query(Query::Map(num)).await? {
             QueryResult::Map(map) => Ok(map),
             QueryResult::ConfigDiscarded(oldest) => Err(Refusal::ConfigDiscarded(oldest).into()),
+            _ => Err(Error::Malformed),
+        }
+    }
+
+    /// Returns the configuration that group `gid` must adopt after `current`, which is 0 for a new group.
+    ///
+    /// A new group gets the configuration in which it has joined, and so does a group that joins
+    /// again after it has finished draining. From there on, a group gets each configuration in order.
+    ///
+    /// The group must have joined [without an identity](JoiningGroup::new). Any other group gets
+    /// [`NextMap::NotYet`] here, and names its identity in a [`Query::NextConfig`] instead.
+    pub async fn next_map(&mut self, gid: Gid, current: ConfigNum) -> Result<NextMap, Error> {
+        let query = Query::NextConfig { gid, current, identity: NO_IDENTITY, membership: 0 };
+        match self.query(query).await? {
+            QueryResult::NextConfig(Some(map), _) => Ok(NextMap::Found(map)),
+            QueryResult::NextConfig(None, _) => Ok(NextMap::NotYet),
+            QueryResult::Outdated(num) => Ok(NextMap::Outdated(num)),
+            _ => Err(Error::Malformed),
+        }
+    }
+
+    /// Reports that group `gid` has *installed* configuration `num`: its log has that configuration,
+    /// and all shards that the configuration assigns to the group. Repeated and late reports do no harm.
+    ///
+    /// Report only what is true, because a group that has left may be shut down on the strength of it. If
+    /// `num` does not exist, the shardmaster refuses all further changes with [`Refusal::OldCopy`].
+    ///
+    /// The group must have joined [without an identity](JoiningGroup::new). The report of any other
+    /// group is ignored here; such a group names its identity in a [`Command::Report`] instead.
+    ///
+    /// # Errors
+    ///
+    /// [`Malformed`](ClientError::Malformed) unless this is the client [of a node](Self::for_node).
+    pub async fn report_installed(&mut self, gid: Gid, num: ConfigNum) -> Result<(), Error> {
+        let report = GroupReport {
+            gid,
+            // A report without addresses changes none.
+            members: Members { identity: NO_IDENTITY, number: 0, addrs: BTreeMap::new() },
+            adopted: num,
+            installed: num,
+            expired: ExpiredClients::default(),
+            load: Vec::new(),
+        };
+        self.submit(Command::Report(report)).await?;
+        Ok(())
+    }
+
+    /// Returns whether group `gid` has reported configuration `num` or a later one as installed.
+    ///
+    /// It is also true for a group that needs no shard any more: one that has finished draining and is
+    /// no longer listed, or one that was declared lost.
+    pub async fn has_installed(&mut self, gid: Gid, num: ConfigNum) -> Result<bool, Error> {
+        match self.query(Query::Installed(vec![(gid, num)])).await? {
+            QueryResult::Installed(answers) => answers.first().copied().ok_or(Error::Malformed),
             _ => Err(Error::Malformed),
         }
     }

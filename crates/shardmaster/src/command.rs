@@ -50,8 +50,27 @@ pub enum Change {
 pub struct JoiningGroup {
     /// The group's replicas.
     pub members: GroupMembers,
-    /// The group's identity. `shardkv::Connections::identify` asks the group for it.
+    /// Tells the group from an earlier one with the same id, or is [`NO_IDENTITY`]. Each replica of a
+    /// group on `paxosrsm` knows the identity, as a part of its [`Members`].
     pub identity: GroupIdentity,
+}
+
+/// The identity of a group that has joined without one.
+///
+/// The shardmaster compares it like any other identity. A group that names a real identity in its
+/// requests thus gets no configuration if it has joined without one, and its progress is not recorded.
+pub const NO_IDENTITY: GroupIdentity = GroupIdentity(0);
+
+impl JoiningGroup {
+    /// Describes a group without an identity, by the id and the address of each replica.
+    ///
+    /// The shardmaster cannot tell such a group from an earlier one with the same group id. So stop
+    /// the earlier group before another one joins with its id.
+    #[must_use]
+    pub fn new(members: impl IntoIterator<Item = (NodeId, impl ToString)>) -> Self {
+        let members = members.into_iter().map(|(node, addr)| (node, addr.to_string())).collect();
+        Self { members, identity: NO_IDENTITY }
+    }
 }
 
 /// A command in the shardmaster's log.

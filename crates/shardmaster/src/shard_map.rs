@@ -70,7 +70,8 @@ pub struct GroupInfo {
     pub members: GroupMembers,
     /// The number of the membership that last changed `members`, or 0 if none has since the join.
     pub membership: u64,
-    /// Tells the group from an earlier one with the same group id and node ids.
+    /// Tells the group from an earlier one with the same group id and node ids, unless it is
+    /// [`NO_IDENTITY`](crate::NO_IDENTITY).
     pub identity: GroupIdentity,
 }
 

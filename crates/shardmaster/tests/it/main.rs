@@ -13,6 +13,9 @@ mod client_ids;
 mod configurations;
 mod members;
 
+// The client, as the servers of any sharded store use it
+mod groups;
+
 // Rebalancing by load
 mod rebalance;
 
