@@ -128,7 +128,7 @@ impl TryFrom<core::Output> for Output {
                 Level::ERROR,
                 format!(
                     "a peer has another value in slot {slot}, so a node was probably started from \
-                     an older copy: stop the writers and compare the replicas with `synod status`"
+                     an older copy: stop the writers and compare the states of the replicas"
                 ),
             ),
             core::Output::Ignored(reason) => return Err(reason),

@@ -132,7 +132,7 @@ pub enum Refusal {
     #[error("{0} has already joined")]
     GroupExists(Gid),
     /// The group is not in the configuration.
-    #[error("there is no {0}: list the groups with `synod shard groups`")]
+    #[error("there is no {0}: the latest configuration lists the groups")]
     NoSuchGroup(Gid),
     /// The shard id is out of range.
     #[error("there is no {0}")]
@@ -176,13 +176,13 @@ pub enum Refusal {
     #[error("the requested configuration was discarded: the oldest available is {0}")]
     ConfigDiscarded(ConfigNum),
     /// A [`Change::Leave`] without `allow_empty` names all remaining groups.
-    #[error("no group would be left: join another first, or add --allow-empty")]
+    #[error("no group would be left: join another first, or allow an empty configuration")]
     LastGroup,
     /// This group has reported a configuration that the shardmaster lacks. A change would issue
     /// that number again, with other contents.
     #[error(
         "{0} has adopted {1}, which the shardmaster lacks because it runs on an old copy of its \
-         data: restart it on its current directories or, if they are lost, use `synod node recover`"
+         data: restart it on its current directories or, if they are lost, rebuild it from the groups"
     )]
     OldCopy(Gid, ConfigNum),
     /// The group was [declared lost](Change::DeclareLost).

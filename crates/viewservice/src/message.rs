@@ -212,8 +212,8 @@ impl fmt::Display for Outage {
                     f,
                     "the view service runs from an old copy of its directory, which lacks view \
                      {view} of {server}: stop the servers that started meanwhile, and then restart \
-                     the service with its current directory; if that directory is lost, see \
-                     `synod wal export --help`"
+                     the service with its current directory; if that directory is lost, \
+                     copy the data into a new store"
                 );
             }
             Self::Unacknowledged { view, primary, has_lost_state } => write!(
@@ -240,7 +240,7 @@ impl fmt::Display for Outage {
             f,
             "Reconnect a server that has the data, or restart it with its disk. If it has no \
              disk, the data is lost: create a new store with a new view service directory. \
-             `synod wal export` may find an older copy in another server's directory"
+             An older copy may be in another server's directory"
         )
     }
 }

@@ -9,7 +9,7 @@ pub enum OpenError {
     /// The directory is missing or uninitialized. Only an operator can tell a new node from one
     /// that lost its disk.
     #[error(
-        "{dir} holds no node yet: pass --bootstrap once if this is a new node; if it had data, its disk is lost and it must not vote"
+        "{dir} holds no node yet: initialize it once if this is a new node; if it had data, its disk is lost and it must not vote"
     )]
     Empty {
         /// Data directory.
@@ -28,7 +28,7 @@ pub enum OpenError {
     },
     /// `init` was called on a directory that already holds a node.
     #[error(
-        "{dir} already holds a node ({file}): start it without --bootstrap, or choose another directory"
+        "{dir} already holds a node ({file}): open it without initializing it, or choose another directory"
     )]
     AlreadyInitialized {
         /// Data directory.
@@ -77,7 +77,7 @@ pub enum OpenError {
     },
     /// A file has an unsupported format version.
     #[error(
-        "the file `{file}` in {dir} has format version {found} and this program reads version {supported}: use the version of synod that wrote it"
+        "the file `{file}` in {dir} has format version {found} and this program reads version {supported}: use the version that wrote it"
     )]
     UnknownVersion {
         /// Data directory.
@@ -91,7 +91,7 @@ pub enum OpenError {
     },
     /// Durable records are corrupt or missing. The log was not truncated.
     #[error(
-        "durable data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, and replace the node; do not start it from an older copy"
+        "durable data is corrupt in {dir}: {corruption}; nothing was changed: verify the log, and replace the node; do not start it from an older copy"
     )]
     Corrupt {
         /// Data directory.

@@ -134,7 +134,7 @@ pub enum HandshakeError {
     #[error("{0}")]
     Tls(String),
     /// The other side uses TLS, and this side does not.
-    #[error("the other side uses TLS: pass --certs on both sides")]
+    #[error("the other side uses TLS: use certificates on both sides")]
     UnexpectedTls,
     /// The other side does not use this protocol.
     #[error("the other side is not a Synod node or client")]

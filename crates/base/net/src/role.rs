@@ -28,16 +28,6 @@ impl Role {
     pub fn dns_name(self) -> String {
         format!("{self}.synod.internal")
     }
-
-    /// Returns the command that creates a certificate with this role.
-    #[must_use]
-    pub fn create_command(self) -> &'static str {
-        match self {
-            Self::Client => "synod cert create-client",
-            Self::Admin => "synod cert create-client --admin",
-            Self::Node => "synod cert create-node",
-        }
-    }
 }
 
 impl fmt::Display for Role {
@@ -75,15 +65,26 @@ impl Caller {
 
 /// The refusal of a connection or request, because the caller lacks this role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error(
-    "this needs a certificate with the role `{}`: use one from `{}`", .0, .0.create_command()
-)]
+#[error("this needs a certificate with the role `{0}`: use one issued as `{0}`")]
 pub struct Denied(pub Role);
 
 impl Denied {
-    /// Recognizes the message of a denial, which is all that an RPC error keeps. So the text is a
-    /// part of the wire format.
+    /// Returns the message that stands for this denial in an RPC error, which keeps nothing but a
+    /// text. The message is a part of the wire format, so it never changes, and no user sees it.
+    pub(crate) fn to_message(self) -> String {
+        let Self(role) = self;
+        let suffix = match role {
+            Role::Client => "client",
+            Role::Admin => "client --admin",
+            Role::Node => "node",
+        };
+        format!(
+            "this needs a certificate with the role `{role}`: use one from `synod cert create-{suffix}`"
+        )
+    }
+
+    /// Recognizes the [message](Self::to_message) of a denial.
     pub(crate) fn from_message(message: &str) -> Option<Self> {
-        Role::ALL.map(Self).into_iter().find(|denied| denied.to_string() == message)
+        Role::ALL.map(Self).into_iter().find(|denied| denied.to_message() == message)
     }
 }

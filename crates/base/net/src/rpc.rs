@@ -160,7 +160,7 @@ pub enum ClientError<R = Infallible> {
     )]
     NoTime,
     /// The values that a read asked for do not fit into one reply.
-    #[error("the values do not fit in one reply: read fewer keys at a time")]
+    #[error("the result does not fit in one reply: ask for less at a time")]
     ReplyTooLarge,
     /// Not applied: the client and the servers cannot decode each other's messages.
     #[error("not applied: malformed message; check that client and servers run the same version")]

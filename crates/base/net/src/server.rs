@@ -405,7 +405,7 @@ impl RpcService {
 
 impl From<Denied> for ServerError {
     fn from(denied: Denied) -> Self {
-        Self::new(io::ErrorKind::PermissionDenied, denied.to_string())
+        Self::new(io::ErrorKind::PermissionDenied, denied.to_message())
     }
 }
 

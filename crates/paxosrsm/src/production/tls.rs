@@ -23,8 +23,6 @@ use net::{
 /// done
 /// ```
 ///
-/// Some errors name `--certs` and the commands of Synod's own program. They stand for `dir` and these lines.
-///
 /// ```no_run
 /// use paxosrsm::{NodeId, Server, net::Role};
 ///

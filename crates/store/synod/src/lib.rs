@@ -63,6 +63,7 @@ mod loading;
 mod logging;
 mod memory;
 mod monitor;
+mod next_steps;
 mod output;
 mod output_file;
 mod pair;
@@ -83,6 +84,7 @@ pub use dispatch::main;
 pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
+pub use next_steps::{NEXT_STEPS, NextStep};
 pub use pair::pair_health;
 pub use store::{Client, Connections};
 

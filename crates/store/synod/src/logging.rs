@@ -16,7 +16,7 @@ use std::{
 use crossbeam_channel::{Receiver, Sender, bounded};
 use tracing_subscriber::{filter::Targets, prelude::*};
 
-use crate::color;
+use crate::{color, next_steps};
 
 /// The default of `SYNOD_LOG` for `synod serve`.
 const DEFAULT_FILTER: &str = "info,tarpc=off";
@@ -74,12 +74,15 @@ pub(crate) fn write_in_background() -> io::Result<()> {
 }
 
 /// Writes `line`, which must end with a newline or a carriage return. Errors are ignored.
+///
+/// The line may quote an error of a layer, whose [next step](next_steps) is made specific.
 pub(crate) fn write_line(line: &[u8]) {
+    let line = next_steps::make_specific(&String::from_utf8_lossy(line)).into_bytes();
     let Some(queue) = QUEUE.get() else {
-        let _ = io::stderr().write_all(line);
+        let _ = io::stderr().write_all(&line);
         return;
     };
-    if queue.try_send(Queued::Line(line.to_vec())).is_err() {
+    if queue.try_send(Queued::Line(line)).is_err() {
         DROPPED_LINES.fetch_add(1, Relaxed);
     }
 }

@@ -11,6 +11,8 @@ use pbservice::ServerRole;
 use tokio::time::{Instant, sleep};
 use viewservice::{MemberAddr, Outage};
 
+use crate::next_steps;
+
 /// What the view service and its servers have replied.
 pub(crate) struct Pair {
     pub(crate) view_status: viewservice::Status,
@@ -62,7 +64,8 @@ pub fn pair_health(
 
     let primary = match (&status.outage, &status.view.primary) {
         (Some(outage), _) if *outage != Outage::NoServers => {
-            return Health::new(HealthLevel::NotServing, outage.to_string());
+            let text = next_steps::make_specific(&outage.to_string());
+            return Health::new(HealthLevel::NotServing, text);
         }
         (_, None) => {
             return Health::new(HealthLevel::NotServing, "no server has registered yet".to_owned());

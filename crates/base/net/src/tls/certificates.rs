@@ -148,7 +148,8 @@ fn error(path: &Path, problem: String) -> CertificateError {
 fn read(dir: &Path, role: Role) -> Result<Files, CertificateError> {
     let read_file = |name: &str| {
         let path = dir.join(name);
-        let hint = format!("correct --certs, or see `{} --help`", role.create_command());
+        let hint =
+            format!("correct the directory of the certificates, or add one issued as `{role}`");
         fs::read(&path).map_err(|cause| error(&path, format!("cannot be read ({cause}): {hint}")))
     };
 
@@ -246,7 +247,7 @@ impl Configs {
     fn new(dir: &Path, role: Role, files: Files) -> Result<Self, CertificateError> {
         let [certificate_name, key_name] = file_names(role);
         let must_replace = |name: &str, problem: &str| {
-            let hint = format!("replace it with one from `{}`", role.create_command());
+            let hint = format!("replace it with one issued as `{role}`");
             error(&dir.join(name), format!("{problem}: {hint}"))
         };
 

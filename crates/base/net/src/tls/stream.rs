@@ -96,15 +96,16 @@ impl AsyncWrite for SecuredStream {
 
 /// Turns an error that a retry cannot mend into `PermissionDenied`, with its cause and the next step.
 pub(super) fn explain(error: io::Error) -> io::Error {
-    const RENEW: &str = "renew it with `synod cert`, or correct the clock";
+    const RENEW: &str = "renew it, or correct the clock";
     const SAME_CA: &str = "use certificates of the same ca.crt on both sides";
 
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref()) else { return error };
     let message = match cause {
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "the other side does not use TLS: pass --certs on both sides, or on neither".to_owned()
+            "the other side does not use TLS: use certificates on both sides, or on neither"
+                .to_owned()
         }
-        Error::NoCertificatesPresented => "it has no certificate: give it --certs".to_owned(),
+        Error::NoCertificatesPresented => "it has no certificate: give it one".to_owned(),
         Error::InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => {
             format!("its certificate is from another authority: {SAME_CA}")
         }
@@ -112,7 +113,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
             Invalid::ExpiredContext { .. } | Invalid::NotValidYetContext { .. },
         ) => format!("its certificate has expired or is not valid yet: {RENEW}"),
         Error::InvalidCertificate(cause) => {
-            format!("its certificate does not fit ({cause}): give it one from `synod cert`")
+            format!("its certificate does not fit ({cause}): give it one for its role")
         }
         Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
             format!("it does not know the authority of this side's certificate: {SAME_CA}")

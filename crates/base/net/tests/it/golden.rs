@@ -95,9 +95,7 @@ fn add_errors(golden: &mut Golden) {
     let text = reply.message.err().unwrap().detail;
     golden.add("reply too large, up to the colon", text.split_once(':').unwrap().0.as_bytes());
     for role in net::Role::ALL {
-        let kind = std::io::ErrorKind::PermissionDenied;
-        let text = net::Denied(role).to_string();
-        golden.add(&format!("needs {role}"), &encode(Err(tarpc::ServerError::new(kind, text))));
+        golden.add(&format!("needs {role}"), &encode(Err(net::Denied(role).into())));
         golden.add(&format!("{role} in a certificate"), role.dns_name().as_bytes());
     }
 }

@@ -168,7 +168,7 @@ async fn plain_text_and_tls_refuse_each_other() {
     let tls = Authority::new("ours").tcp(Role::Node);
     let secure = echo_service::serve(&*tls).await;
     let plain = echo_service::serve(&TcpNetwork).await;
-    assert_denied(&TcpNetwork, &secure.addr, "uses TLS: pass --certs").await;
+    assert_denied(&TcpNetwork, &secure.addr, "uses TLS: use certificates").await;
     assert_denied(&*tls, &plain.addr, "does not use TLS").await;
 }
 

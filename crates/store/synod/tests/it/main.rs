@@ -29,6 +29,7 @@ mod locks;
 mod manual;
 mod memory;
 mod monitoring;
+mod next_steps;
 mod nodes;
 mod output_files;
 mod primary_backup;

@@ -49,7 +49,7 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
         assert_fails(
             &start(&format!("{role} --bootstrap")),
             EXIT_ENVIRONMENT,
-            "already holds a node",
+            "start it without --bootstrap",
         );
     }
 

@@ -93,7 +93,8 @@ impl Site {
     /// Asserts that a command is refused with a client's certificate, and works with an admin's.
     #[track_caller]
     fn assert_needs_admin(&self, line: &str) {
-        self.assert_refused(&format!("{line} --certs client"), EXIT_REFUSED, "the role `admin`");
+        let message = "the role `admin`: use one from `synod cert create-client --admin`";
+        self.assert_refused(&format!("{line} --certs client"), EXIT_REFUSED, message);
         self.run_ok(&format!("{line} --certs admin"));
     }
 

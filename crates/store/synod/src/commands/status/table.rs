@@ -16,6 +16,7 @@ use crate::{
     error::CliError,
     flags::Format,
     inspection::Inspection,
+    next_steps,
     output::{self, row},
     pair::Pair,
 };
@@ -78,7 +79,8 @@ pub(super) fn print(
         output::print_line(describe_memory(node, memory))?;
     }
     for ((NodeId(id), addr), error) in &errors {
-        output::print_line(wrap("", &format!("no reply from node {id} at {addr}: {error}")))?;
+        let text = format!("no reply from node {id} at {addr}: {error}");
+        output::print_line(wrap("", &next_steps::make_specific(&text)))?;
     }
     Ok(())
 }
