@@ -2,6 +2,7 @@
 
 mod features;
 mod imports;
+mod layer_errors;
 mod packed_lets;
 mod pages;
 mod prose;
@@ -76,6 +77,7 @@ fn check_file(path: &str, text: &str) -> Vec<String> {
              use a relative path, or `simulator::binary_path`"
         ));
     }
+    findings.extend(layer_errors::check(path, text));
     findings.extend(packed_lets::check(path, text));
     findings.extend(prose::check(path, text));
     findings
