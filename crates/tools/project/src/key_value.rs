@@ -4,7 +4,25 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Request;
+use crate::{
+    Request,
+    processes::{Command, Commands},
+};
+
+/// The shell's commands for a key/value store.
+pub(crate) const COMMANDS: Commands<Operation> = Commands {
+    help: "\
+get KEY            reads a value
+put KEY VALUE      sets a value
+append KEY VALUE   adds to a value",
+    at_start: &[],
+    parse: |words| Operation::parse(words).map(Command::Execute),
+    show: |operation, result| match (operation, result) {
+        (Operation::Get { .. }, Some(value)) => format!("{value:?}"),
+        (Operation::Get { .. }, None) => "no value".to_owned(),
+        _ => "ok".to_owned(),
+    },
+};
 
 /// An operation on one key. At first, no key has a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +53,16 @@ impl Request for Operation {
 }
 
 impl Operation {
+    /// Reads the words of a command, such as `append k v`.
+    pub(crate) fn parse(words: &[&str]) -> Option<Self> {
+        match *words {
+            ["get", key] => Some(Self::Get { key: key.into() }),
+            ["put", key, value] => Some(Self::Put { key: key.into(), value: value.into() }),
+            ["append", key, value] => Some(Self::Append { key: key.into(), value: value.into() }),
+            _ => None,
+        }
+    }
+
     /// Returns the key that the operation reads or writes.
     #[must_use]
     pub fn key(&self) -> &str {

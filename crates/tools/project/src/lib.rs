@@ -46,6 +46,17 @@
 //!
 //! To write a design: [`Host`], and the module of your project. To see how a host is made: [`Machine`].
 
+// No single project uses all of this crate.
+#![cfg_attr(
+    not(all(
+        feature = "primary-backup",
+        feature = "replicated-store",
+        feature = "sharded-store",
+        feature = "transactions"
+    )),
+    allow(dead_code, unused_imports)
+)]
+
 mod calls;
 #[cfg(feature = "groups")]
 mod groups;
@@ -53,6 +64,7 @@ mod host;
 mod key_value;
 mod log;
 pub mod machine;
+mod processes;
 mod program;
 #[cfg(feature = "replicated-store")]
 pub mod replicated_store;

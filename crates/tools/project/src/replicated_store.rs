@@ -1,6 +1,6 @@
 //! The project *a replicated store*: a linearizable key/value store on a log that [`Paxos`] replicates.
 
-use std::io;
+use std::{io, process::ExitCode};
 
 use paxos::{
     Config, Event, Message, Storage, StoredRecord,
@@ -10,7 +10,10 @@ use protocol::{Gid, Lsn, NodeId, Time};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::{Client, Host, Operation, Program, Request, Requests, calls::seal, log::Writer};
+use crate::{
+    Client, Host, Operation, Program, Request, Requests, calls::seal, key_value, log::Writer,
+    processes,
+};
 
 /// The servers.
 pub const SERVERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -40,7 +43,13 @@ pub fn program<D: Design>() -> Program<Operation> {
     }
 }
 
-/// This server's node of the replicated log, from chapter 6. It sends its own messages and writes its own
+/// The `main` of a program that runs the design as real processes, with a shell.
+#[must_use]
+pub fn run<D: Design>() -> ExitCode {
+    processes::main(&program::<D>(), &key_value::COMMANDS)
+}
+
+/// This server's node of the replicated log, from chapter 5. It sends its own messages and writes its own
 /// records, but only while the server waits in [`next`](Self::next).
 ///
 /// `C` is whatever you want to get back with the outcome of a proposal or a read, such as a
