@@ -33,6 +33,8 @@ pub(crate) struct SimulatedMachine {
     pub(crate) volume: Option<Arc<Volume>>,
     /// Whether calls meet faults. All machines share it.
     pub(crate) is_lossy: Arc<AtomicBool>,
+    /// Whether each call that meets no other fault is repeated. All machines share it.
+    pub(crate) is_repeating: Arc<AtomicBool>,
     pub(crate) seed: u64,
 }
 
@@ -58,11 +60,14 @@ impl Machine for SimulatedMachine {
 
     fn wrap_transport(&self, direct: Transport) -> Transport {
         let is_lossy = Arc::clone(&self.is_lossy);
+        let is_repeating = Arc::clone(&self.is_repeating);
         let rng = Mutex::new(Rng::new(self.seed));
 
         Arc::new(move |to, envelope| {
             let mut rng = rng.lock().unwrap();
-            let Some(fault) = CallFault::draw(&mut rng).filter(|_| is_lossy.load(Relaxed)) else {
+            let drawn = CallFault::draw(&mut rng).filter(|_| is_lossy.load(Relaxed));
+            let repeat = is_repeating.load(Relaxed).then_some(CallFault::Duplicate);
+            let Some(fault) = drawn.or(repeat) else {
                 return direct(to, envelope);
             };
 

@@ -57,6 +57,7 @@ pub(crate) struct World<Q: Judged> {
     network: Arc<dyn Network>,
     links: faults::Links,
     is_lossy: Arc<AtomicBool>,
+    is_repeating: Arc<AtomicBool>,
     clients: BTreeMap<NodeId, clients::ClientState<Q>>,
     history: Vec<Entry<Q>>,
 }
@@ -84,6 +85,7 @@ impl<Q: Judged> World<Q> {
             network: Arc::new(MemoryNetwork::new()),
             links: faults::Links::new(FaultInjector::new()),
             is_lossy: Arc::default(),
+            is_repeating: Arc::default(),
             clients: BTreeMap::new(),
             history: Vec::new(),
         };
@@ -181,13 +183,14 @@ impl<Q: Judged> World<Q> {
     fn power_on(&mut self, id: NodeId) -> Arc<SimulatedMachine> {
         let seed = self.draws.rng.next_u64();
         let is_lossy = Arc::clone(&self.is_lossy);
+        let is_repeating = Arc::clone(&self.is_repeating);
         let machine = self.machine(id);
         machine.runtime = Some(new_runtime());
         let network = Arc::clone(&machine.network);
         let volume = machine.volume.clone();
 
         self.catch_up(id);
-        Arc::new(SimulatedMachine { id, network, volume, is_lossy, seed })
+        Arc::new(SimulatedMachine { id, network, volume, is_lossy, is_repeating, seed })
     }
 
     fn start_server(&mut self, id: NodeId) {

@@ -34,11 +34,19 @@ pub(super) struct Links {
     reasons: Vec<String>,
     /// The end of each stall.
     stalls: BTreeMap<Link, Duration>,
+    /// A machine whose links do not stall.
+    never_stalled: Option<NodeId>,
 }
 
 impl Links {
     pub(super) fn new(injector: FaultInjector) -> Self {
-        Self { injector, cuts: BTreeSet::new(), reasons: Vec::new(), stalls: BTreeMap::new() }
+        Self {
+            injector,
+            cuts: BTreeSet::new(),
+            reasons: Vec::new(),
+            stalls: BTreeMap::new(),
+            never_stalled: None,
+        }
     }
 
     /// Creates both links between two machines.
@@ -207,6 +215,19 @@ impl<Q: Judged> World<Q> {
         }
     }
 
+    /// Sets whether each call arrives a second time, up to three seconds later. A lossy network repeats too
+    /// few calls to hit one that is rare, such as a state transfer.
+    pub(crate) fn set_repeating(&mut self, is_repeating: bool) {
+        self.is_repeating.store(is_repeating, Relaxed);
+        let calls = if is_repeating { "each call" } else { "no more calls" };
+        self.tell(format!("the network repeats {calls}"));
+    }
+
+    /// Keeps a lossy network from stalling and breaking the connections of `machine`.
+    pub(crate) fn never_stall(&mut self, machine: NodeId) {
+        self.links.never_stalled = Some(machine);
+    }
+
     pub(super) fn is_lossy(&self) -> bool {
         self.is_lossy.load(Relaxed)
     }
@@ -233,6 +254,9 @@ impl<Q: Judged> World<Q> {
             let machines: Vec<_> = self.machines.keys().copied().collect();
             let rng = &mut self.draws.rng;
             let link = Link { from: rng.pick(&self.program.servers), to: rng.pick(&machines) };
+            if self.links.never_stalled.is_some_and(|id| id == link.from || id == link.to) {
+                return;
+            }
             self.links.stalls.insert(link, self.now + rng.between(Duration::ZERO, MAX_STALL));
             self.links.update(link);
         }
