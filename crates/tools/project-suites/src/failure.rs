@@ -22,6 +22,7 @@ const MAX_FAULTS: usize = 7;
 const MAX_SUSPECT_CALLS: usize = 10;
 const MAX_MACHINE_EVENTS: usize = 5;
 const MAX_LOG_LINES: usize = 8;
+const MAX_SERVER_CALLS: usize = 2;
 
 /// The time before the evidence whose events are shown too.
 const LOOK_BACK: Duration = Duration::from_secs(2);
@@ -99,6 +100,10 @@ impl Failure {
         });
         choice
             .add(MAX_LOG_LINES, Keep::Latest, |event| is_recent(event) && event.kind == Kind::Log);
+        // What the servers have asked each other last may be why one of them has answered wrongly.
+        choice.add(MAX_SERVER_CALLS, Keep::Latest, |event| {
+            event.time >= self.machine_since && is_between_servers(event)
+        });
         if self.suspects.is_empty() {
             choice.add(room, Keep::Latest, |event| is_recent(event) && event.kind == Kind::Call);
         }
@@ -135,6 +140,12 @@ impl Failure {
             event.kind == Kind::Call && event.text.contains(&format!(" {}: ", name(machine)));
         event.machine == Some(machine) || is_peer
     }
+}
+
+/// Returns whether the event is the arrival of one server's call at another, or the reply to it.
+fn is_between_servers(event: &Event) -> bool {
+    let beginnings = ["gets from n", "answers n"];
+    event.kind == Kind::Call && beginnings.iter().any(|words| event.text.starts_with(words))
 }
 
 /// The events that stay if there are too many.
