@@ -1,6 +1,9 @@
 //! Drives the shell of a design's real processes, for the tests of the packages beside this file.
 
+#![allow(dead_code, reason = "each package uses a part")]
+
 use std::{
+    fs,
     io::{BufRead, BufReader, Write},
     path::PathBuf,
     process::{Child, Command, Stdio},
@@ -11,6 +14,8 @@ use std::{
 
 /// The time in which an expected line must come, on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
+/// The time between two looks into the log files.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running shell. Its servers end when it does.
 pub(crate) struct Shell {
@@ -45,6 +50,23 @@ impl Shell {
         writeln!(self.process.stdin.as_ref().expect("a pipe"), "{command}")
             .expect("the shell runs");
         self.await_line(expected);
+    }
+
+    /// Waits until the log file of one of the `servers` has `expected`, and returns that server.
+    pub(crate) fn await_log(&self, servers: &[u16], expected: &str) -> u16 {
+        let has_line = |server: &&u16| {
+            let log = fs::read_to_string(self.log.with_file_name(format!("n{server}.log")));
+            log.is_ok_and(|text| text.contains(expected))
+        };
+
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            if let Some(&server) = servers.iter().find(has_line) {
+                return server;
+            }
+            assert!(Instant::now() < deadline, "no log has `{expected}`");
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Ends the input, and requires that the shell succeeds and deletes the data.

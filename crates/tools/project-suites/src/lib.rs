@@ -26,6 +26,8 @@
 )]
 
 // The projects
+#[cfg(feature = "primary-backup")]
+pub mod primary_backup;
 #[cfg(feature = "replicated-store")]
 pub mod replicated_store;
 

@@ -64,6 +64,8 @@ mod host;
 mod key_value;
 mod log;
 pub mod machine;
+#[cfg(feature = "primary-backup")]
+pub mod primary_backup;
 mod processes;
 mod program;
 #[cfg(feature = "replicated-store")]

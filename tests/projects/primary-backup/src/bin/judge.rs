@@ -1,0 +1,21 @@
+//! The judge of the design that the environment variable `DESIGN` names.
+
+use std::{env, process::ExitCode};
+
+use project_primary_backup::{solution, starter, synod, wrong};
+use project_suites::primary_backup::judge;
+
+fn main() -> ExitCode {
+    match env::var("DESIGN").as_deref().unwrap_or("solution") {
+        "solution" => judge::<solution::Solution>(),
+        "synod" => judge::<synod::Pbservice>(),
+        "synod-in-memory" => judge::<synod::PbserviceInMemory>(),
+        "starter" => judge::<starter::MyDesign>(),
+        "one-server" => judge::<wrong::OneServer>(),
+        "at-the-view-service" => judge::<wrong::AtTheViewService>(),
+        other => {
+            eprintln!("error: there is no design `{other}`: use `solution` or `synod`");
+            ExitCode::from(2)
+        }
+    }
+}
