@@ -26,9 +26,10 @@ pub(crate) struct Shell {
 }
 
 impl Shell {
-    /// Starts the program at `path`, and waits until it has printed its help.
-    pub(crate) fn start(path: &str, design: &str) -> Self {
-        let mut command = Command::new(path);
+    /// Starts a design of this package's project, and waits until the shell has printed its help.
+    pub(crate) fn start(design: &str) -> Self {
+        let program = env!("CARGO_PKG_NAME").replace("project-", "node-");
+        let mut command = Command::new(simulator::binary_path(&program));
         command.env("DESIGN", design).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().expect("the program starts");
 

@@ -13,8 +13,6 @@ const CPU_SECONDS: u64 = 20;
 /// A judge, with the design that it judges.
 #[derive(Clone, Copy)]
 pub(crate) struct Judge {
-    /// The path of the program.
-    path: &'static str,
     design: &'static str,
     cpu_seconds: u64,
 }
@@ -37,8 +35,9 @@ pub(crate) struct Failure {
 }
 
 impl Judge {
-    pub(crate) const fn new(path: &'static str, design: &'static str) -> Self {
-        Self { path, design, cpu_seconds: CPU_SECONDS }
+    /// Returns the judge of this package's project.
+    pub(crate) const fn new(design: &'static str) -> Self {
+        Self { design, cpu_seconds: CPU_SECONDS }
     }
 
     /// Lowers the CPU time of a run, so that a design that spins is stopped sooner.
@@ -91,7 +90,7 @@ impl Judge {
         for Test { stage, name, seeds } in tests {
             for seed in 0..*seeds {
                 if let Err(explanation) = self.run(name, seed) {
-                    let project = env!("CARGO_PKG_NAME").trim_start_matches("project-");
+                    let project = project();
                     let design = self.design;
                     let replay = format!(
                         "cargo xtask project {project} --design {design} --replay {name} --seed {seed}"
@@ -108,7 +107,7 @@ impl Judge {
         let script = format!("ulimit -S -t {} && exec \"$0\" \"$@\"", self.cpu_seconds);
         let mut command = Command::new("sh");
         command
-            .args(["-c", &script, self.path, test, &seed.to_string()])
+            .args(["-c", &script, &judge_path(), test, &seed.to_string()])
             .env("DESIGN", self.design);
         let output = command.output().expect("the judge starts");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -130,7 +129,7 @@ impl Judge {
     }
 
     fn tests(self) -> Vec<Test> {
-        let mut command = Command::new(self.path);
+        let mut command = Command::new(judge_path());
         let output = command.arg("--list").env("DESIGN", self.design).output();
         let list = String::from_utf8(output.expect("the judge starts").stdout).expect("text");
 
@@ -149,4 +148,12 @@ impl Judge {
         assert!(!tests.is_empty(), "the judge lists no tests");
         tests
     }
+}
+
+fn project() -> &'static str {
+    env!("CARGO_PKG_NAME").trim_start_matches("project-")
+}
+
+fn judge_path() -> String {
+    simulator::binary_path(&format!("judge-{}", project()))
 }

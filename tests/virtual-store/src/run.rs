@@ -63,7 +63,7 @@ pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
         .build();
     sim.client("world", async move {
         sleep(START).await;
-        clock::begin_run().await;
+        virtual_hardware::begin_run().await;
         run_episodes(seed).await;
         // The nodes are still running, and the runtime would drop them outside of the simulation.
         std::process::exit(0)

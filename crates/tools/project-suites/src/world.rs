@@ -74,7 +74,7 @@ struct Machine {
 impl<Q: Judged> World<Q> {
     /// Starts all servers with empty disks, and gives them time to find each other.
     pub(crate) fn new(program: Program<Q>, seed: u64) -> Self {
-        new_runtime().block_on(clock::begin_run());
+        new_runtime().block_on(virtual_hardware::begin_run());
 
         let servers = program.servers.clone();
         let mut world = Self {

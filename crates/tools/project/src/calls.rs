@@ -27,7 +27,7 @@ use tokio::{
 
 use crate::{
     Machine,
-    machine::{CALL_EVENTS, Envelope, Port, Transport, name},
+    machine::{CALL_EVENTS, Envelope, NoReply, Port, Transport, name},
 };
 
 /// The longest time for which a call waits for its reply: one second.
@@ -54,11 +54,6 @@ pub trait Request: Serialize + DeserializeOwned + Debug + Send + 'static {
     /// The type of the reply.
     type Reply: Serialize + DeserializeOwned + Debug + Send + 'static;
 }
-
-/// The error of a call. The server may or may not have got the request, and may still get it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no reply has come")]
-pub struct NoReply;
 
 /// Encodes a value, such as a command for Paxos.
 ///

@@ -71,12 +71,12 @@ mod program;
 #[cfg(feature = "replicated-store")]
 pub mod replicated_store;
 
-pub use calls::{CALL_TIMEOUT, NoReply, Request, Requests, Responder, decode, encode};
+pub use calls::{CALL_TIMEOUT, Request, Requests, Responder, decode, encode};
 pub use host::Host;
 pub use key_value::Operation;
 pub use log::Log;
 #[doc(inline)]
-pub use machine::Machine;
+pub use machine::{Machine, NoReply};
 pub use program::{BoxedClient, Client, Program};
 pub use protocol::NodeId;
 

@@ -9,8 +9,6 @@ use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 use wal::{Disk, NodeStorage, OpenError, directory::DiskIdentity};
 
-use crate::NoReply;
-
 /// The target of the `tracing` events that tell of calls. Their field `request` describes the request.
 pub const CALL_EVENTS: &str = "calls";
 
@@ -66,6 +64,11 @@ impl Port {
 /// A function that sends a request to a server once, and waits for the encoded reply.
 pub type Transport =
     Arc<dyn Fn(NodeId, Envelope) -> BoxFuture<'static, Result<Bytes, NoReply>> + Send + Sync>;
+
+/// The error of a call. The server may or may not have got the request, and may still get it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no reply has come")]
+pub struct NoReply;
 
 /// An encoded request.
 #[derive(Clone, Debug, Serialize, Deserialize)]

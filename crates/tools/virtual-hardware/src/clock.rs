@@ -5,7 +5,6 @@
 //! shows the time of that runtime. Outside of any runtime, it stands still.
 
 use std::{
-    hash::{BuildHasher, RandomState},
     sync::OnceLock,
     time::{Duration, Instant},
 };
@@ -13,8 +12,6 @@ use std::{
 use mad_turmoil::time::SimClocksGuard;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
-
-use crate::event_log::hash;
 
 /// The instant at which the run began.
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
@@ -29,16 +26,8 @@ pub fn take_over_process(seed: u64) {
     std::mem::forget(SimClocksGuard::init());
 }
 
-/// Begins the run at the present time of this runtime, whose clock must be paused.
-///
-/// It checks that the C library's clock is replaced. It also adds a random number to the run's hash, which
-/// then varies unless the library's randomness is replaced too. An update of a dependency could break
-/// either replacement, and a seed would no longer repeat its run.
-///
-/// # Panics
-///
-/// If the clock is not simulated.
-pub async fn begin_run() {
+/// Makes the present time the origin of [`now`], and checks that the C library's clock is replaced.
+pub(crate) async fn start() {
     const PAUSE: Duration = Duration::from_millis(5);
     let system_start = Instant::now();
     let simulated_start = tokio::time::Instant::now().into_std();
@@ -50,11 +39,9 @@ pub async fn begin_run() {
         system_start == simulated_start && elapsed == PAUSE,
         "the clock is not simulated: it shows {system_start:?} at {simulated_start:?}, and {elapsed:?} after {PAUSE:?}"
     );
-
-    hash(RandomState::new().hash_one(0_u64));
 }
 
-/// Returns the time since [`begin_run`] on the clock of this runtime, or zero outside of any runtime.
+/// Returns the time since the start of the run on the clock of this runtime, or zero outside of any runtime.
 #[must_use]
 pub fn now() -> Duration {
     ORIGIN.get().map_or(Duration::ZERO, Instant::elapsed)

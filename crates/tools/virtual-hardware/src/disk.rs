@@ -1,5 +1,7 @@
 //! A simulated data directory, whose disk has latency and can hang, fill up, fail and lose its power.
 
+mod log;
+
 use std::{
     collections::BTreeMap,
     ops::Range,
@@ -19,7 +21,7 @@ use wal::{
     storage::SnapshotExecutor,
 };
 
-use crate::log::{BatchedLog, VirtualLog};
+use self::log::{BatchedLog, VirtualLog};
 
 /// The time for a sync on a normal disk.
 const NORMAL_LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(5);

@@ -15,5 +15,20 @@
 pub mod clock;
 pub mod disk;
 pub mod event_log;
-mod log;
 pub mod network;
+
+use std::hash::{BuildHasher, RandomState};
+
+/// Begins the run at the present time of this runtime, whose clock must be paused.
+///
+/// It checks that the C library's clock is replaced. It also adds a random number to the run's hash, which
+/// then varies unless the library's randomness is replaced too. An update of a dependency could break
+/// either replacement, and a seed would no longer repeat its run.
+///
+/// # Panics
+///
+/// If the clock is not simulated.
+pub async fn begin_run() {
+    clock::start().await;
+    event_log::hash(RandomState::new().hash_one(0_u64));
+}

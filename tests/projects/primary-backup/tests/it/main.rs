@@ -9,80 +9,76 @@ mod verdict;
 use shell::Shell;
 use verdict::Judge;
 
-const fn judge(design: &'static str) -> Judge {
-    Judge::new(env!("CARGO_BIN_EXE_judge-primary-backup"), design)
-}
-
 #[test]
 fn solution_passes_one_server() {
-    judge("solution").assert_passes_stage(1);
+    Judge::new("solution").assert_passes_stage(1);
 }
 
 #[test]
 fn solution_passes_retries() {
-    judge("solution").assert_passes_stage(2);
+    Judge::new("solution").assert_passes_stage(2);
 }
 
 #[test]
 fn solution_passes_failover() {
-    judge("solution").assert_passes_stage(3);
+    Judge::new("solution").assert_passes_stage(3);
 }
 
 #[test]
 fn solution_passes_new_backup() {
-    judge("solution").assert_passes_stage(4);
+    Judge::new("solution").assert_passes_stage(4);
 }
 
 #[test]
 fn solution_passes_deposed_primary() {
-    judge("solution").assert_passes_stage(5);
+    Judge::new("solution").assert_passes_stage(5);
 }
 
 #[test]
 fn solution_passes_random_faults() {
-    judge("solution").assert_passes_stage(6);
+    Judge::new("solution").assert_passes_stage(6);
 }
 
 #[test]
 fn starter_fails_the_first_stage() {
-    judge("starter").assert_fails(1, "write `execute`");
+    Judge::new("starter").assert_fails(1, "write `execute`");
 }
 
 #[test]
 #[ignore = "long"]
 fn pbservice_passes_all_stages() {
-    judge("synod").assert_passes();
+    Judge::new("synod").assert_passes();
 }
 
 #[test]
 #[ignore = "long"]
 fn pbservice_without_disks_passes_all_stages() {
-    judge("synod-in-memory").assert_passes();
+    Judge::new("synod-in-memory").assert_passes();
 }
 
 #[test]
 #[ignore = "long"]
 fn seed_repeats_its_run() {
-    judge("solution").assert_seed_repeats_its_run();
-    judge("synod").assert_seed_repeats_its_run();
+    Judge::new("solution").assert_seed_repeats_its_run();
+    Judge::new("synod").assert_seed_repeats_its_run();
 }
 
 #[test]
 #[ignore = "long"]
 fn single_server_passes_all_stages_before_the_failover() {
-    judge("one-server").assert_fails(3, "must be answered within 20 s");
+    Judge::new("one-server").assert_fails(3, "must be answered within 20 s");
 }
 
 #[test]
 #[ignore = "long"]
 fn design_that_keeps_its_data_at_the_view_service_is_refused() {
-    judge("at-the-view-service").assert_fails(3, "not at the view service");
+    Judge::new("at-the-view-service").assert_fails(3, "not at the view service");
 }
 
 #[test]
 #[ignore = "long"]
 fn real_backup_takes_over_from_a_killed_primary() {
-    let mut shell = Shell::start(env!("CARGO_BIN_EXE_node-primary-backup"), "solution");
+    let mut shell = Shell::start("solution");
     shell.expect("put greeting hello", "ok");
 
     let primary = shell.await_log(&[1, 2, 3], "has acknowledged view");
@@ -94,7 +90,7 @@ fn real_backup_takes_over_from_a_killed_primary() {
 #[test]
 #[ignore = "long"]
 fn real_pbservice_keeps_a_value_through_kills_of_all_servers() {
-    let mut shell = Shell::start(env!("CARGO_BIN_EXE_node-primary-backup"), "synod");
+    let mut shell = Shell::start("synod");
     shell.expect("put greeting hello", "ok");
     for server in 1..=3 {
         shell.expect(&format!("kill {server}"), "killed");

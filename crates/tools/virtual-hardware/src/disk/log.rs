@@ -19,7 +19,7 @@ use protocol::{Log, Lsn};
 use tokio::time::sleep;
 use wal::{Wal, internals::IDLE_MARK_DELAY_MS};
 
-use crate::disk::Device;
+use super::Device;
 
 /// The bound on the truncated records that the log keeps.
 const MAX_TRUNCATED_RECORDS: u64 = 16;
