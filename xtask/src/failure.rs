@@ -348,6 +348,25 @@ impl<'a> File<'a> {
 }
 
 impl Failure {
+    /// Returns a failure whose `message` says all that is known of it.
+    pub(crate) fn new(rule: &str, message: &str, replay: String) -> Self {
+        Self {
+            rule: rule.to_owned(),
+            message: message.to_owned(),
+            source: String::new(),
+            earlier_events: 0,
+            events: Vec::new(),
+            replay,
+            lab: None,
+            doubt: None,
+        }
+    }
+
+    /// Returns the words that precede the rule.
+    pub(crate) fn label(&self) -> &'static str {
+        if self.doubt.is_some() { "Unconfirmed rule" } else { "Broken rule" }
+    }
+
     /// Keeps only the latest events.
     pub(crate) fn shortened(mut self) -> Self {
         self.earlier_events = self.events.len().saturating_sub(SHOWN_EVENTS);
@@ -372,8 +391,7 @@ impl fmt::Display for Doubt {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let label = if self.doubt.is_some() { "Unconfirmed rule" } else { "Broken rule" };
-        writeln!(f, "{label}: {}", self.rule)?;
+        writeln!(f, "{}: {}", self.label(), self.rule)?;
         for line in self.message.lines() {
             writeln!(f, "  {line}")?;
         }

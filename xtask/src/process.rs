@@ -168,11 +168,20 @@ pub(crate) fn run_until(
     command: &mut Command,
     must_stop: impl Fn(Duration) -> bool,
 ) -> Result<ProcessOutput> {
+    run_keeping(command, MAX_OUTPUT_BYTES, must_stop)
+}
+
+/// Like [`run_until`], but keeps only the end of each output: between once and twice `kept_bytes`.
+pub(crate) fn run_keeping(
+    command: &mut Command,
+    kept_bytes: usize,
+    must_stop: impl Fn(Duration) -> bool,
+) -> Result<ProcessOutput> {
     let started = Instant::now();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     let mut child = command.spawn().with_context(|| format!("cannot run {command:?}"))?;
-    let stdout = spawn_reader(child.stdout.take());
-    let stderr = spawn_reader(child.stderr.take());
+    let stdout = spawn_reader(child.stdout.take(), kept_bytes);
+    let stderr = spawn_reader(child.stderr.take(), kept_bytes);
 
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -202,15 +211,15 @@ fn kill_group(child: &mut Child) -> Result<()> {
 
 type Reader = thread::JoinHandle<String>;
 
-fn spawn_reader(pipe: Option<impl Read + Send + 'static>) -> Option<Reader> {
+fn spawn_reader(pipe: Option<impl Read + Send + 'static>, kept_bytes: usize) -> Option<Reader> {
     let mut pipe = pipe?;
     Some(thread::spawn(move || {
         let mut bytes = Vec::new();
         // After a read error, keep the output so far.
-        while let Ok(MAX_OUTPUT_BYTES) =
-            (&mut pipe).take(MAX_OUTPUT_BYTES as u64).read_to_end(&mut bytes)
+        while let Ok(count) = (&mut pipe).take(kept_bytes as u64).read_to_end(&mut bytes)
+            && count == kept_bytes
         {
-            bytes.drain(..bytes.len() - MAX_OUTPUT_BYTES);
+            bytes.drain(..bytes.len() - kept_bytes);
         }
         String::from_utf8_lossy(&bytes).into_owned()
     }))
@@ -224,7 +233,7 @@ fn join_reader(reader: Option<Reader>) -> String {
 mod tests {
     use std::{process::Command, time::Duration};
 
-    use super::{run_with_timeout, stdout, with_cpu_limit};
+    use super::{run_keeping, run_with_timeout, stdout, with_cpu_limit};
 
     #[test]
     fn program_with_a_cpu_limit_starts_from_any_path_and_gets_any_variable() {
@@ -248,6 +257,14 @@ mod tests {
         let result = run_with_timeout(&mut command, Duration::from_secs(60)).expect("sh runs");
         assert_eq!(result.status.and_then(|status| status.code()), Some(3));
         assert_eq!((result.stdout.as_str(), result.stderr.as_str()), ("out\n", "err\n"));
+    }
+
+    #[test]
+    fn only_the_end_of_a_long_output_is_kept() {
+        let mut command = Command::new("seq");
+        let result = run_keeping(command.arg("10000"), 100, |_| false).expect("seq runs");
+        assert!((100..200).contains(&result.stdout.len()), "{}", result.stdout);
+        assert!(result.stdout.ends_with("9999\n10000\n"), "{}", result.stdout);
     }
 
     #[test]

@@ -137,16 +137,27 @@ pub(crate) fn build_packages(
 /// Builds the test programs of the packages that a `cargo test` command selects.
 pub(crate) fn build_with(mut build: Command, warnings: Warnings) -> Result<Vec<Program>> {
     build.args(["--tests", "--no-run"]);
+    let messages = compile(build, warnings)?.context("the tests could not be built")?;
+    let tests = messages.iter().filter(|message| message["profile"]["test"] == true);
+    Ok(tests.filter_map(|message| program_of(message, &messages)).collect())
+}
+
+/// Builds the one binary that a `cargo build` command selects. Returns `None` if it does not compile.
+pub(crate) fn build_binary(build: Command, warnings: Warnings) -> Result<Option<PathBuf>> {
+    let Some(messages) = compile(build, warnings)? else { return Ok(None) };
+    let path = messages.iter().find_map(|message| message["executable"].as_str());
+    Ok(Some(path.context("cargo has built no binary")?.into()))
+}
+
+/// Runs a build, and prints its diagnostics. Returns cargo's messages, or `None` if the build has failed.
+fn compile(mut build: Command, warnings: Warnings) -> Result<Option<Vec<Value>>> {
     build.args(["--message-format", "json"]).stderr(Stdio::inherit());
     let output = build.output().context("cannot run cargo")?;
     let lines = output.stdout.split(|byte| *byte == b'\n');
     let messages: Vec<Value> = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
 
     print_diagnostics(&messages, warnings);
-    ensure!(output.status.success(), "the tests could not be built");
-
-    let tests = messages.iter().filter(|message| message["profile"]["test"] == true);
-    Ok(tests.filter_map(|message| program_of(message, &messages)).collect())
+    Ok(output.status.success().then_some(messages))
 }
 
 /// Prints the errors and warnings in the messages of a build.

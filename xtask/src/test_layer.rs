@@ -6,7 +6,7 @@
 //! The load of the machine must not make a layer *wrong*. So a test counts as endless only when it
 //! has used up its CPU time. A test that reaches its timeout first makes the verdict *incomplete*.
 
-mod report;
+pub(crate) mod report;
 
 use std::{
     collections::BTreeSet,

@@ -1,6 +1,10 @@
-//! The results of `cargo xtask test`, as text and as JSON.
+//! The results of `cargo xtask test`, as text and as JSON. The verdict on a project has the same form.
 
-use std::{collections::BTreeSet, fmt};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    io::{self, Write},
+};
 
 use serde::Serialize;
 
@@ -14,7 +18,7 @@ const NAMED_FAILURES: usize = 2;
 
 /// How the report is printed at the end.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Format {
+pub(crate) enum Format {
     #[default]
     Text,
     /// Standard output has only the JSON, so the progress goes to standard error.
@@ -23,7 +27,7 @@ pub(super) enum Format {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// No rule is broken. Choices may differ.
     Correct,
     /// A rule is broken.
@@ -35,7 +39,7 @@ pub(super) enum Verdict {
 
 #[derive(Debug, Serialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Passed,
     /// The test has passed, but the layer chooses differently from Synod.
     Differs {
@@ -65,16 +69,16 @@ struct Stage {
 }
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
     pub(super) layer: String,
-    pub(super) verdict: Verdict,
-    pub(super) reason: String,
+    pub(crate) verdict: Verdict,
+    pub(crate) reason: String,
     stages: Vec<Stage>,
     /// The packages above the layer whose tests were not built.
     untested: Vec<String>,
     /// The packages of a build that has failed.
     #[serde(skip)]
-    pub(super) uncompiled: Vec<String>,
+    pub(crate) uncompiled: Vec<String>,
     /// The layers whose exercises have functions without bodies.
     unwritten: Vec<String>,
     #[serde(skip)]
@@ -82,7 +86,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(layer: &str, format: Format) -> Self {
+    pub(crate) fn new(layer: &str, format: Format) -> Self {
         Self { layer: layer.to_owned(), format, ..Self::default() }
     }
 
@@ -109,20 +113,40 @@ impl Report {
     pub(super) fn add(&mut self, package: &str, stage: &str, test: &str, outcome: Outcome) {
         let title =
             if package == self.layer { stage.to_owned() } else { format!("Above: {package}") };
-        let mut text = String::new();
-        if self.stages.last().is_none_or(|last| last.title != title) {
-            if !matches!(outcome, Outcome::NotRun) {
-                text = format!("\n{title}\n");
-            }
-            self.stages.push(Stage { package: package.to_owned(), title, ..Stage::default() });
+        if self.enter_stage(package, &title) && !matches!(outcome, Outcome::NotRun) {
+            self.print(&format!("\n{title}\n"));
         }
+        self.print(&self.describe(package, test, &outcome));
+        self.count(test, outcome);
+    }
 
-        text += &self.describe(package, test, &outcome);
+    /// Adds the next result of the judged package itself, and prints nothing.
+    pub(crate) fn record(&mut self, stage: &str, test: &str, outcome: Outcome) {
+        self.enter_stage(&self.layer.clone(), stage);
+        self.count(test, outcome);
+    }
+
+    /// Prints progress at once, even a part of a line.
+    pub(crate) fn print(&self, text: &str) {
         match self.format {
             Format::Text => print!("{text}"),
             Format::Json => eprint!("{text}"),
         }
+        let _ = io::stdout().flush();
+    }
 
+    /// Makes `title` the last stage. Returns whether that stage is new.
+    fn enter_stage(&mut self, package: &str, title: &str) -> bool {
+        let is_new = self.stages.last().is_none_or(|last| last.title != title);
+        if is_new {
+            let package = package.to_owned();
+            self.stages.push(Stage { package, title: title.to_owned(), ..Stage::default() });
+        }
+        is_new
+    }
+
+    /// Adds a result to the last stage.
+    fn count(&mut self, test: &str, outcome: Outcome) {
         let stage = self.stages.last_mut().expect("the stage was added");
         match outcome {
             Outcome::Passed => stage.passed += 1,
@@ -160,7 +184,7 @@ impl Report {
     }
 
     /// Decides the verdict. `above` are all packages above the layer.
-    pub(super) fn conclude(&mut self, above: &[&str], unwritten: &[&str]) {
+    pub(crate) fn conclude(&mut self, above: &[&str], unwritten: &[&str]) {
         let untested = above
             .iter()
             .filter(|package| self.stages.iter().all(|stage| stage.package != **package));
