@@ -142,7 +142,8 @@ fn write_api_docs(workspace: &Workspace, folder: &Path) -> Result<()> {
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let name = package["name"].as_str().unwrap_or("");
         let purpose = package["description"].as_str().unwrap_or("");
-        if workspace.root.join(crate_folder(name)).is_dir() {
+        let source = crate_folder(name);
+        if source.starts_with("crates/") && workspace.root.join(source).is_dir() {
             let library = name.replace('-', "_");
             arguments.extend(["--package", name]);
             rows.insert(format!("| [{name}]({library}/index.html) | {purpose} |\n"));

@@ -16,6 +16,7 @@ mod package;
 mod parallel;
 mod process;
 mod programs;
+mod project;
 mod quotes;
 mod replay;
 mod test_all;
@@ -56,9 +57,18 @@ const BASE: [&str; 3] = ["protocol", "net", "table"];
 const STORE: [&str; 4] = ["datastore", "cluster", "gateway", "synod"];
 
 /// The crates in `crates/tools`.
-const TOOLS: [&str; 5] = ["simulator", "history-checker", "layer-suites", "process-cluster", "lab"];
+const TOOLS: [&str; 8] = [
+    "simulator",
+    "history-checker",
+    "layer-suites",
+    "process-cluster",
+    "lab",
+    "virtual-hardware",
+    "project",
+    "project-suites",
+];
 
-/// Returns the folder of a package in `crates`, as a path in the repository.
+/// Returns the folder of a package in `crates` or in `tests/projects`, as a path in the repository.
 fn crate_folder(package: &str) -> String {
     if BASE.contains(&package) {
         format!("crates/base/{package}")
@@ -66,6 +76,8 @@ fn crate_folder(package: &str) -> String {
         format!("crates/store/{package}")
     } else if TOOLS.contains(&package) {
         format!("crates/tools/{package}")
+    } else if let Some(name) = package.strip_prefix("project-") {
+        format!("{}/{name}", project::SOLUTIONS)
     } else {
         format!("crates/{package}")
     }
@@ -83,6 +95,8 @@ enum Command {
     Demo(Arguments),
     /// Write a layer yourself: list the exercises, or set one up.
     Exercise(exercise::Options),
+    /// Build a layer of your own design: list the projects, begin one, get its verdict, or run it.
+    Project(project::Options),
     /// Run the tests of one layer, simplest first, then those above. The last line is the verdict.
     Test(test_layer::Options),
     /// Run the tests of the layers, then those of all other crates. Ends with the verdict.
@@ -236,6 +250,7 @@ fn run(command: Command) -> Result<bool> {
             workspace.exec("synod", &[vec!["demo".into()], rest.arguments].concat())
         }
         Command::Exercise(options) => exercise::run(&workspace, &options).map(|()| true),
+        Command::Project(options) => project::run(&workspace, &options),
         Command::Test(options) => test_layer::run(&workspace, &options),
         Command::TestAll(options) => test_all::run(&workspace, &options),
         Command::Lint => lint::run(&workspace),

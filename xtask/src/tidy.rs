@@ -14,8 +14,8 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::{
-    Workspace, crate_folder, exercise, figures, programs::LONG, test_layer::judged_crates,
-    tree::read_tree,
+    Workspace, crate_folder, exercise, figures, programs::LONG, project::SOLUTIONS,
+    test_layer::judged_crates, tree::read_tree,
 };
 
 /// The longest Rust file, in lines.
@@ -114,7 +114,9 @@ fn long_tests_of_verdicts(files: &Files) -> Vec<String> {
     let folders = judged_crates().into_iter().map(|name| format!("{}/", crate_folder(name)));
     let folders: Vec<_> = folders.chain(["tests/".to_owned()]).collect();
     let long = text_after(files, ".rs", &format!("#[ignore = {LONG:?}]")).into_iter();
-    long.filter(|(path, _)| folders.iter().any(|folder| path.starts_with(folder)))
+    // No layer's verdict runs the solutions of the projects.
+    long.filter(|(path, _)| !path.starts_with(SOLUTIONS))
+        .filter(|(path, _)| folders.iter().any(|folder| path.starts_with(folder)))
         .map(|(path, _)| {
             format!("{path}: a layer's verdict would skip a long test; use virtual time")
         })
@@ -195,8 +197,9 @@ mod tests {
             long_tests_of_verdicts(&[(path.into(), "#[ignore = \"long\"]".into())]).len()
         };
         assert_eq!(
-            ["crates/wal/a.rs", "tests/a.rs", "crates/store/synod/a.rs"].map(count),
-            [1, 1, 0]
+            ["crates/wal/a.rs", "tests/a.rs", "crates/store/synod/a.rs", "tests/projects/a.rs"]
+                .map(count),
+            [1, 1, 0, 0]
         );
     }
 

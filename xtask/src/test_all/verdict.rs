@@ -4,6 +4,9 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use crate::{depth::Depth, process::ProcessOutput, programs::LONG};
 
+/// The width of the column with the packages, which is that of the longest name.
+const NAME_COLUMNS: usize = "project-replicated-store".len();
+
 /// The number of tests that the verdict names as its slowest.
 const SLOWEST_TESTS: usize = 10;
 
@@ -86,7 +89,8 @@ impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [passed, failed, skipped] = self.counts();
         let seconds = self.times.iter().map(|test| test.elapsed).sum::<Duration>().as_secs_f64();
-        let cells = format!("{:16}{passed:8}{failed:8}{skipped:9}{seconds:9.1}", self.name);
+        let cells =
+            format!("{:NAME_COLUMNS$}{passed:8}{failed:8}{skipped:9}{seconds:9.1}", self.name);
         let failures = self.failed.iter().map(|test| format!("  FAILED: {test}"));
         let reasons = self.skipped.iter().map(|(why, count)| format!("  {count} skipped: {why}"));
         let indent = format!("\n{}", " ".repeat(cells.len()));
@@ -95,7 +99,7 @@ impl fmt::Display for Row {
 }
 
 pub(super) fn header() -> String {
-    format!("{:16}  passed  failed  skipped  seconds\n", "")
+    format!("{:NAME_COLUMNS$}  passed  failed  skipped  seconds\n", "")
 }
 
 /// Formats `rows`, of which the first `layers` are set apart. The last lines have the depth and the
@@ -138,7 +142,7 @@ pub(super) fn slowest(rows: &[Row]) -> String {
     tests.sort();
     let mut text = "The slowest tests, which shared the cores with others:\n".to_owned();
     for (time, package, test) in tests.iter().rev().take(SLOWEST_TESTS) {
-        text += &format!("{:6.1} s  {package:16}  {test}\n", time.as_secs_f64());
+        text += &format!("{:6.1} s  {package:NAME_COLUMNS$}  {test}\n", time.as_secs_f64());
     }
     text
 }
@@ -167,11 +171,11 @@ mod tests {
             row("low", Some(0), low, "skipped: m::b: no curl\n"),
             row("tool", Some(101), "test d ... FAILED\nfailures:\ntest e ... ok\nfailures:\n", ""),
         ];
-        let expected = "                  passed  failed  skipped  seconds
-low                    1       0        2      2.0  1 skipped: long
-                                                    1 skipped: no curl
+        let expected = "                          passed  failed  skipped  seconds
+low                            1       0        2      2.0  1 skipped: long
+                                                            1 skipped: no curl
 
-tool                   0       1        0      2.0  FAILED: d
+tool                           0       1        0      2.0  FAILED: d
 
 Depth: shallow, with few seeds and small models. It shows whether this checkout works here.
 To judge a change, with all seeds and 1 long tests: cargo xtask test-all --long
@@ -192,7 +196,7 @@ To judge a change, with all seeds and 1 long tests: cargo xtask test-all --long
         let lines: Vec<_> = text.lines().skip(1).collect();
         assert_eq!(
             lines[..2],
-            ["  20.0 s  even              t20", "  19.0 s  odd               t19"]
+            ["  20.0 s  even                      t20", "  19.0 s  odd                       t19"]
         );
         assert_eq!(lines.len(), SLOWEST_TESTS);
     }
