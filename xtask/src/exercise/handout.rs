@@ -1,4 +1,6 @@
 //! Derives a handout: the repository without some solutions, and without what quotes them.
+//!
+//! The author chooses the exercises. The solutions of the projects are in no handout.
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
@@ -8,6 +10,7 @@ use super::{Exercise, MANIFEST, write_files};
 use crate::{
     Workspace, mutants,
     process::stdout,
+    project::{PROJECTS, SOLUTIONS},
     quotes,
     tree::{Tree, read_tree, text},
 };
@@ -67,13 +70,19 @@ pub(super) fn derive(workspace: &Workspace, all: &[Exercise], layers: &[String])
     }
     tree.insert(MANIFEST.into(), manifest.into_bytes());
 
+    remove_project_packages(&mut tree)?;
+
     // What no longer matches the source has quoted a removed line.
     let mutants = mutants::unmatched(&tree)?;
+    for project in &PROJECTS {
+        tree.remove(&format!("tests/mutants/{}.toml", project.solution_package()));
+    }
     for path in tree.keys().cloned().collect::<Vec<_>>() {
         let edited = if path.starts_with("tests/mutants/") {
             without_mutants(text(&tree, &path)?, &mutants)
         } else if path.starts_with("docs/") && path.ends_with(".md") {
             let mut page = without_quotes(text(&tree, &path)?, &tree);
+            page = without_links_to_solutions(&page);
             for name in &mutants {
                 page = page.replace(
                     &format!("xtask mutants {name}\n"),
@@ -81,12 +90,57 @@ pub(super) fn derive(workspace: &Workspace, all: &[Exercise], layers: &[String])
                 );
             }
             page
+        } else if path.ends_with(".md") {
+            without_links_to_solutions(text(&tree, &path)?)
         } else {
             continue;
         };
         tree.insert(path, edited.into_bytes());
     }
     Ok(tree)
+}
+
+/// Removes the packages with the solutions of the projects, also from the manifest and the lock file.
+fn remove_project_packages(tree: &mut Tree) -> Result<()> {
+    let packages = PROJECTS.map(|project| project.solution_package());
+    tree.retain(|path, _| !Path::new(path).starts_with(SOLUTIONS));
+
+    // A line may name a package as a member, as a dependency, or in a profile.
+    let mut manifest = String::new();
+    for line in text(tree, "Cargo.toml")?.split_inclusive('\n') {
+        let is_key = packages.iter().any(|package| line.starts_with(&format!("{package} =")));
+        if !is_key && !line.contains(SOLUTIONS) {
+            manifest += line;
+        }
+    }
+    tree.insert("Cargo.toml".into(), manifest.into_bytes());
+
+    // No other package depends on these, and they use no library that the others do not use.
+    let mut lock = String::new();
+    for entry in text(tree, "Cargo.lock")?.split_inclusive("\n\n") {
+        if !packages.iter().any(|package| entry.contains(&format!("name = {package:?}"))) {
+            lock += entry;
+        }
+    }
+    tree.insert("Cargo.lock".into(), lock.into_bytes());
+    Ok(())
+}
+
+/// Replaces each link to a project's solution, or to its mutants, with the link's text.
+fn without_links_to_solutions(page: &str) -> String {
+    let mut edited = String::new();
+    let mut rest = page;
+    while let Some((before, after)) = rest.split_once("](")
+        && let Some((link, after)) = after.split_once(')')
+    {
+        let is_removed = link.contains(SOLUTIONS) || link.contains("tests/mutants/project-");
+        match before.rsplit_once('[') {
+            Some((before, label)) if is_removed => edited += &format!("{before}{label}"),
+            _ => edited += &format!("{before}]({link})"),
+        }
+        rest = after;
+    }
+    edited + rest
 }
 
 /// Removes the tables of these mutants.

@@ -58,8 +58,14 @@ fn repository() -> Result<Repository> {
         )
     };
     let excerpt = |code| format!("```rust\n// {FILE}\n{code}```\n");
+    let locked = |package| format!("[[package]]\nname = \"{package}\"\n\n");
     let files = [
         (".gitignore", include_str!("../../../.gitignore").into()),
+        ("Cargo.toml", "members = [\n    \"tests/projects/*\",\n    \"xtask\",\n]\n".into()),
+        ("Cargo.lock", locked("project-consensus") + &locked("project-suites")),
+        ("tests/projects/consensus/src/lib.rs", "solved".into()),
+        ("tests/mutants/project-consensus.toml", mutant("solved")),
+        ("docs/projects.md", "[a](a.md), [`b`](../tests/projects/consensus) and [c](c.md).".into()),
         (MANIFEST, manifest),
         (FILE, SOLVED.into()),
         ("tests/mutants/viewservice.toml", mutant("is_the_solution") + &mutant("kept")),
@@ -137,6 +143,18 @@ fn handout_has_no_trace_of_the_solution_and_keeps_the_readers_work() -> Result<(
         exercise.restore().is_err() && handout::export(&workspace, &all, &layers, &root).is_err()
     );
     assert_eq!(fs::read_to_string(root.join(FILE))?, SOLVED);
+    Ok(())
+}
+
+#[test]
+fn handout_has_no_solution_of_a_project_and_nothing_that_names_one() -> Result<()> {
+    let Repository { folder: _folder, workspace, all } = repository()?;
+    let tree = handout::derive(&workspace, &all, &["wal".to_owned()])?;
+
+    assert!(tree.keys().all(|path| !path.contains("consensus")), "{:?}", tree.keys());
+    assert_eq!(text(&tree, "Cargo.toml")?, "members = [\n    \"xtask\",\n]\n");
+    assert_eq!(text(&tree, "Cargo.lock")?, "[[package]]\nname = \"project-suites\"\n\n");
+    assert_eq!(text(&tree, "docs/projects.md")?, "[a](a.md), `b` and [c](c.md).");
     Ok(())
 }
 
