@@ -104,8 +104,9 @@ fn keys(dependency: &Dependency, root_manifest: &Value) -> Result<String> {
         None => format!("version = {}", entry.get("version").unwrap_or(entry)),
     };
 
-    if let Some(has_defaults) = entry.get("default-features") {
-        keys += &format!(", default-features = {has_defaults}");
+    let root_choice = entry.get("default-features").and_then(Value::as_bool);
+    if !dependency.has_default_features || root_choice == Some(false) {
+        keys += ", default-features = false";
     }
     if !dependency.features.is_empty() {
         keys += &format!(", features = {:?}", dependency.features);

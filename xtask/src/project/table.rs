@@ -31,14 +31,16 @@ pub(crate) struct Project {
 pub(super) struct Dependency {
     pub(super) name: &'static str,
     pub(super) features: &'static [&'static str],
+    /// Whether it keeps its default features, unless the repository turns them off.
+    pub(super) has_default_features: bool,
 }
 
 const fn plain(name: &'static str) -> Dependency {
-    Dependency { name, features: &[] }
+    with(name, &[])
 }
 
 const fn with(name: &'static str, features: &'static [&'static str]) -> Dependency {
-    Dependency { name, features }
+    Dependency { name, features, has_default_features: true }
 }
 
 /// The libraries of a design in async Rust.
@@ -76,9 +78,10 @@ pub(crate) const PROJECTS: [Project; 5] = [
         runs_on: &["wal", "paxosrsm"],
         crates: &[with("layer-suites", &["paxosrsm"]), plain("paxosrsm"), plain("protocol")],
         libraries: &[plain("bytes"), with("serde", &["derive"]), with("tracing", &["std"])],
-        node_dependencies: &[plain("synod")],
-        judge_main: "layer_suites::judge_consensus::<my_consensus::MyDesign>()",
-        node_main: "synod::main_with::<my_consensus::MyDesign>()",
+        // Its default features add only Lua, which is slow to build.
+        node_dependencies: &[Dependency { has_default_features: false, ..plain("synod") }],
+        judge_main: "layer_suites::judge_consensus(my_consensus::MyDesign::new)",
+        node_main: r#"synod::main_with(synod::Parts::default().consensus("mine", my_consensus::MyDesign::new))"#,
         node_arguments: &["demo"],
     },
     Project {
