@@ -57,7 +57,7 @@ pub type ServerNode = RunningNode<ReplicaHandle>;
 /// Recovers a server from its log and starts it.
 ///
 /// An empty [`Config::addr`] is replaced by the listen address. [`Config::is_durable`] is set if
-/// the log is on disk.
+/// the log is a [`wal::FileLog`]. With a log of your own, set it yourself, or the server saves nothing.
 ///
 /// # Errors
 ///
@@ -81,7 +81,9 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
         return Err(OpenError::Config(reason));
     }
 
-    config.is_durable = wal.is_some();
+    if wal.is_some() {
+        config.is_durable = true;
+    }
     let (core, saved) = record::replay(recovered.first_lsn, recovered.records, |records| {
         Replica::recover(config, records)
     })?;
