@@ -365,7 +365,9 @@ impl GroupStatus {
             let Some(listed) = membership.member(node) else { return MemberState::NoMember };
             // The leader's `is_refused` may date from before the original disk was put back.
             let own_disk = consensus.member.as_ref().map(|member| member.disk);
-            if own_disk != Some(listed.disk) {
+            // A core with fixed members need not report its disk. It has no membership on a new disk.
+            let is_unreported = own_disk.is_none() && consensus.membership.is_some();
+            if own_disk != Some(listed.disk) && !is_unreported {
                 return MemberState::Refused;
             }
         }
