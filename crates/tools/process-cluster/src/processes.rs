@@ -234,6 +234,16 @@ impl Processes {
         }
     }
 
+    /// Returns the groups of a sharded store, and none for any other. Those of `synod start` are
+    /// known only after [`follow`](Self::follow).
+    #[must_use]
+    pub fn groups(&self) -> Vec<Gid> {
+        match &self.topology {
+            Topology::Sharded(sets) => sets.iter().flatten().copied().map(Gid).collect(),
+            _ => self.registry.sets.keys().copied().collect(),
+        }
+    }
+
     /// Returns the groups that a shard node hosts. Other nodes have none.
     fn groups_of(&self, node: NodeId) -> &[u32] {
         match (&self.topology, usize::from(set_of(node))) {

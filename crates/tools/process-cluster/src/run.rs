@@ -111,7 +111,12 @@ impl ProcessCluster {
 
     /// Starts the nodes and clients. Only a sharded store has a bank, with this many `accounts`.
     pub async fn start(&mut self, accounts: u64) -> Result<Workload, Error> {
-        self.recorder.log(&cluster::start(&mut self.nodes, 1, None).await?);
+        // Under `synod start`, the clients begin with the first group, and the others form later.
+        let groups = match self.nodes.topology {
+            Topology::Sharded(_) => self.nodes.groups().len() as u32,
+            _ => 1,
+        };
+        self.recorder.log(&cluster::start(&mut self.nodes, groups, None).await?);
         self.reconnect();
 
         let recorder = &self.recorder;
