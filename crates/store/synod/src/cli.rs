@@ -33,17 +33,24 @@ use crate::{
     },
     error::CliError,
     flags::{ClientFlags, Format},
-    help, output, security,
+    help, output,
+    parts::Parts,
+    security,
 };
 
 /// Builds the definition of the whole command line.
+#[must_use]
+pub fn command() -> Command {
+    command_on(&Parts::default())
+}
+
+/// Builds the command line of a program that runs on `parts`.
 ///
 /// The key/value commands get their connection flags here, because the shell reuses their
 /// definitions without those flags.
-#[must_use]
-pub fn command() -> Command {
+pub(crate) fn command_on(parts: &Parts) -> Command {
     let client_flags = ClientFlags::augment_args(Command::default());
-    help::lay_out(Cli::command().mut_subcommands(|command| {
+    let mut root = Cli::command().mut_subcommands(|command| {
         if KvCommand::has_subcommand(command.get_name()) {
             command.args(client_flags.get_arguments())
         } else if matches!(command.get_name(), "start" | "serve") {
@@ -51,13 +58,24 @@ pub fn command() -> Command {
         } else {
             command
         }
-    }))
+    });
+
+    if !parts.are_built_in() {
+        let name = parts.program_name();
+        root = root
+            .bin_name(&name)
+            .about(format!("Run, query and test Synod's layers on {}", parts.names))
+            .after_help(format!("{FIRST_STEPS_ON_OTHER_PARTS}\n\n{CONVENTIONS}"))
+            .mut_subcommand("start", |start| start.hide(true));
+        root = help::rename_in_examples(root, &name);
+    }
+    help::lay_out(root)
 }
 
 /// Run, query and test a durable, linearizable key/value store on Multi-Paxos.
 #[derive(Parser)]
 #[command(name = "synod", version, arg_required_else_help = true)]
-#[command(after_help = HELP)]
+#[command(after_help = format!("{FIRST_STEPS}\n\n{CONVENTIONS}"))]
 pub(crate) struct Cli {
     /// Set the output format [default: table on a terminal, otherwise plain].
     #[arg(short, long, global = true, value_name = "FORMAT")]
@@ -151,13 +169,20 @@ pub(crate) enum CliCommand {
     },
 }
 
-const HELP: &str = "\
+const FIRST_STEPS: &str = "\
 Getting started:
   synod demo                  watch a store survive crashes and partitions
   synod start                 run a store on this machine
   synod put greeting hello    write to it; --addr selects another one
-  synod help COMMAND          show a command's flags and examples
+  synod help COMMAND          show a command's flags and examples";
 
+const FIRST_STEPS_ON_OTHER_PARTS: &str = "\
+Getting started:
+  synod demo --store kv       watch one group survive faults, then write to it
+  synod chaos                 kill the nodes of a sharded store under load
+  synod help serve kvpaxos    see how to start each node by hand";
+
+const CONVENTIONS: &str = "\
 Results go to standard output; progress and errors go to standard error. NO_COLOR disables colors,
 and SYNOD_LOG sets the log filter.
 
@@ -175,12 +200,18 @@ Examples:
   synod version
   synod version --verbose -o json";
 
-pub(crate) fn print_version(is_verbose: bool, format: Format) -> Result<(), CliError> {
+pub(crate) fn print_version(
+    is_verbose: bool,
+    parts: &Parts,
+    format: Format,
+) -> Result<(), CliError> {
     let version = env!("CARGO_PKG_VERSION");
     let info = json!({
         "version": version,
         "build": if cfg!(debug_assertions) { "debug" } else { "release" },
         "system": format!("{} {}", std::env::consts::OS, std::env::consts::ARCH),
+        "consensus": parts.names.consensus.as_deref().unwrap_or("paxos"),
+        "log": parts.names.log.as_deref().unwrap_or("wal"),
         "wire_versions": net::handshake::VERSIONS, "log_format": wal::format::VERSION,
         "directory_format": cluster::storage::FORMAT_VERSION,
         "backup_format": cluster::backup::FORMAT_VERSION,
@@ -193,8 +224,11 @@ pub(crate) fn print_version(is_verbose: bool, format: Format) -> Result<(), CliE
     }
 }
 
-pub(crate) fn print_completions(shell: clap_complete::Shell) -> Result<(), CliError> {
+pub(crate) fn print_completions(
+    shell: clap_complete::Shell,
+    parts: &Parts,
+) -> Result<(), CliError> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut command(), "synod", &mut script);
+    clap_complete::generate(shell, &mut command_on(parts), parts.program_name(), &mut script);
     output::print_line(script.trim_ascii_end())
 }

@@ -14,10 +14,13 @@ use protocol::{Gid, NodeId, record::RecordError};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use wal::{
     Disk, OpenError, RealDisk,
-    directory::{CLUSTER_FILE, DiskIdentity, IDENTITY_FILE},
+    directory::{CLUSTER_FILE, ClusterFile, DiskIdentity, IDENTITY_FILE},
 };
 
-use crate::error::{CliError, Exit};
+use crate::{
+    error::{CliError, Exit},
+    parts::Parts,
+};
 
 /// The file that lists the groups of a node of `synod serve` with `--groups`.
 pub(crate) const GROUPS_FILE: &str = "groups";
@@ -62,12 +65,31 @@ impl DataDir {
         has_no_node_files(&self.path)
     }
 
-    /// Creates the files of a new node.
-    pub(crate) fn init(&mut self, id: NodeId) -> Result<(), OpenError> {
-        if self.is_empty() {
+    /// Returns whether the directory belongs to the node `id`. Fails if it holds no node.
+    pub(crate) fn is_of_node(&self, id: NodeId, parts: &Parts) -> Result<bool, OpenError> {
+        if parts.names.log.is_none() {
+            return Ok(DiskIdentity::peek(&*self.disk)?.node == id);
+        }
+        // Another log has no identity file, and would create itself in an empty directory.
+        match ClusterFile::peek(Arc::clone(&self.disk))? {
+            Some(file) => Ok(file.check_node(id).is_ok()),
+            None => Err(OpenError::Empty { dir: self.disk.location() }),
+        }
+    }
+
+    /// Creates the files of a new node. Another log than Synod's creates its own when it is opened.
+    pub(crate) fn init(&mut self, id: NodeId, parts: &Parts) -> Result<(), OpenError> {
+        let is_empty = self.is_empty();
+        if is_empty {
             self.earlier_files = self.disk.list().ok();
         }
-        wal::init(&*self.disk, wal::random_disk_id(), id, &wal::Config::default())?;
+
+        if parts.names.log.is_none() {
+            wal::init(&*self.disk, wal::random_disk_id(), id, &wal::Config::default())?;
+        } else if !is_empty {
+            let dir = self.disk.location();
+            return Err(OpenError::AlreadyInitialized { dir, file: CLUSTER_FILE.to_owned() });
+        }
         Ok(())
     }
 

@@ -22,16 +22,34 @@ use crate::{
     config,
     error::CliError,
     flags::ClientFlags,
-    logging, output, parent, security, signals, supervisor,
+    logging, output, parent,
+    parts::Parts,
+    security, signals, supervisor,
 };
 
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    main_with(Parts::default())
+}
+
+/// Runs the command line of this process, with nodes that run on `parts`.
+///
+/// `serve` runs each layer on these parts, and `demo`, `chaos` and `bench` start this program as
+/// their nodes. If a part is replaced, `start` refuses with [`Exit::Usage`](crate::Exit::Usage).
+///
+/// ```no_run
+/// # use paxosrsm::MultiPaxos as MyEngine;
+/// fn main() -> std::process::ExitCode {
+///     synod::main_with(synod::Parts::default().consensus("mine", MyEngine::new))
+/// }
+/// ```
+#[must_use]
+pub fn main_with(parts: Parts) -> ExitCode {
     parent::exit_with_parent();
     let result = match supervisor::run_if_supervisor() {
         Some(result) => result,
-        None => run().map(|()| 0),
+        None => run(&parts).map(|()| 0),
     };
 
     let code = match result {
@@ -45,10 +63,10 @@ pub fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-fn run() -> Result<(), CliError> {
+fn run(parts: &Parts) -> Result<(), CliError> {
     net::set_open_file_limit(net::raise_open_file_limit());
 
-    let matches = config::parse(cli::command(), std::env::args_os().collect())?;
+    let matches = config::parse(cli::command_on(parts), std::env::args_os().collect())?;
     let is_brief = matches.subcommand_name() != Some("serve");
     logging::init(is_brief).map_err(CliError::usage)?;
     // These commands serve requests or renew a lease, so they must never block on standard error.
@@ -63,20 +81,24 @@ fn run() -> Result<(), CliError> {
         runtime.block_on(async { signals::ignore_reload_requests() })?;
     }
 
-    let result = dispatch(&matches, &runtime);
+    let result = dispatch(&matches, parts, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();
     result
 }
 
-fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
+fn dispatch(matches: &ArgMatches, parts: &Parts, runtime: &Runtime) -> Result<(), CliError> {
     // Each command gets its own future: an async `dispatch` would be slower to compile.
     let block_on = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
     let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
     let format = output::resolve_format(cli.output);
     match cli.command {
-        CliCommand::Serve { layer } => block_on(pin!(serve::run(&layer, format))),
-        CliCommand::Start(flags) => block_on(pin!(start::run(&flags, format))),
+        CliCommand::Serve { layer } => block_on(pin!(serve::run(&layer, parts, format))),
+        CliCommand::Start(flags) => {
+            let instead = format!("use `{} serve`, or `synod start`", parts.program_name());
+            parts.require_built_in("`start`", &instead)?;
+            block_on(pin!(start::run(&flags, format)))
+        }
         CliCommand::Node(flags) => block_on(pin!(node::run(&flags, format))),
         CliCommand::Shard(flags) => block_on(pin!(shard::run(flags, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
@@ -87,7 +109,9 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         }
         CliCommand::Watch(flags) => block_on(pin!(watch::run(&flags, format))),
         CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
-        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, cli::command(), format))),
+        CliCommand::Shell(flags) => {
+            block_on(pin!(shell::run(&flags, cli::command_on(parts), format)))
+        }
         CliCommand::Load(flags) => block_on(pin!(load::run(&flags, format))),
         CliCommand::Status(flags) => block_on(pin!(status::run(&flags, format))),
         CliCommand::Wal(flags) => wal::run(&flags, format),
@@ -99,10 +123,12 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
             CheckCommand::History { file, html } => check::check_history(&file, &html, format),
             CheckCommand::Backup { file } => restore::check(&file, format),
         },
-        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, format))),
-        CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, cli::command(), format))),
-        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, format))),
-        CliCommand::Completions { shell } => cli::print_completions(shell),
-        CliCommand::Version { verbose } => cli::print_version(verbose, format),
+        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, parts, format))),
+        CliCommand::Demo(flags) => {
+            block_on(pin!(demo::run(&flags, parts, cli::command_on(parts), format)))
+        }
+        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, parts, format))),
+        CliCommand::Completions { shell } => cli::print_completions(shell, parts),
+        CliCommand::Version { verbose } => cli::print_version(verbose, parts, format),
     }
 }

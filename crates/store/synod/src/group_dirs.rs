@@ -27,6 +27,7 @@ use wal::{
 use crate::{
     data_dir::{self, DataDir, GROUPS_FILE},
     error::{CliError, Exit},
+    parts::Parts,
 };
 
 /// The next step if the file `groups` is lost or damaged. An older copy could lack a group.
@@ -116,6 +117,7 @@ impl GroupDirs {
         &mut self,
         root: &DataDir,
         groups: &BTreeSet<Gid>,
+        parts: &Parts,
     ) -> Result<Vec<NodeStorage>, CliError> {
         let mut storages = Vec::new();
         for &group in groups.difference(&self.removed) {
@@ -123,12 +125,12 @@ impl GroupDirs {
                 Entry::Occupied(existing) => existing.into_mut(),
                 Entry::Vacant(missing) => {
                     let dir = missing.insert(DataDir::create(&replica_path(&root.path, group))?);
-                    dir.init(self.node)?;
+                    dir.init(self.node, parts)?;
                     dir
                 }
             };
             let disk = Arc::clone(&dir.disk);
-            storages.push(NodeStorage::open_group(disk, self.node, group, wal::Config::default())?);
+            storages.push(parts.open_storage(disk, self.node, group)?);
         }
         Ok(storages)
     }

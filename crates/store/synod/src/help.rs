@@ -35,7 +35,8 @@ pub(crate) fn lay_out(root: Command) -> Command {
     let mut list = String::new();
     for (heading, names) in GROUPS {
         list += &format!("\n{heading}:\n");
-        for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
+        let commands = names.split(' ').filter_map(|name| root.find_subcommand(name));
+        for command in commands.filter(|command| !command.is_hide_set()) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             let aliases: String =
                 command.get_visible_aliases().map(|alias| format!(" (also: {alias})")).collect();
@@ -47,6 +48,20 @@ pub(crate) fn lay_out(root: Command) -> Command {
         "{about}\n\n{usage-heading} {usage}\n\n{before-help}Options:\n{options}{after-help}";
     let root = root.before_help(list.trim().to_owned()).help_template(template);
     join_paragraphs(root.max_term_width(MAX_WIDTH))
+}
+
+/// Lets the examples of `command` and its subcommands run the program `name`. Those of `start` stay,
+/// because only `synod` itself runs them.
+pub(crate) fn rename_in_examples(command: Command, name: &str) -> Command {
+    let command = command.mut_subcommands(|child| rename_in_examples(child, name));
+    let Some(help) = command.get_after_help().map(ToString::to_string) else { return command };
+
+    let rename = |line: &str| match line.strip_prefix("  synod ") {
+        Some(arguments) if !arguments.starts_with("start") => format!("  {name} {arguments}"),
+        _ => line.to_owned(),
+    };
+    let lines: Vec<String> = help.lines().map(rename).collect();
+    command.after_help(lines.join("\n"))
 }
 
 /// Turns each paragraph after the flags into one line, which clap wraps at the terminal's width.

@@ -5,6 +5,8 @@
 //! synod put greeting hello
 //! ```
 //!
+//! A program that calls [`main_with`] is this binary on another consensus core or log.
+//!
 //! # Guarantees
 //!
 //! - **Explicit outcomes.** The [exit code](Exit) says whether a request was applied, was
@@ -29,6 +31,7 @@
 //!
 //! `cli.rs` lists the commands, and `dispatch.rs` calls their modules in `commands/`.
 //! `commands/start.rs` runs a node of the whole store, and `commands/serve.rs` one of a single layer.
+//! `parts.rs` starts that layer on the program's core and log.
 //! `store.rs` finds what runs at `--addr` and is its client.
 //! This crate contains no protocol logic.
 //!
@@ -68,6 +71,7 @@ mod output;
 mod output_file;
 mod pair;
 mod parent;
+mod parts;
 mod progress;
 mod security;
 mod service;
@@ -80,12 +84,13 @@ pub use cli::command;
 pub use cluster::backup::Put;
 pub use commands::serve::NodeFlags;
 pub use commands::testing::local_cluster::supervise;
-pub use dispatch::main;
+pub use dispatch::{main, main_with};
 pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
 pub use next_steps::{NEXT_STEPS, NextStep};
 pub use pair::pair_health;
+pub use parts::Parts;
 pub use store::{Client, Connections};
 
 /// Compiles the README's Rust example as a doctest.

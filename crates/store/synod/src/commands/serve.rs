@@ -29,8 +29,10 @@ use crate::{
     gateway::{self, MonitorFlags},
     group_dirs::{DAMAGED_REPLICA_HINT, GroupDirs},
     memory::MemoryFlag,
-    monitor, security,
-    service::Service,
+    monitor,
+    parts::{Parts, ReplicatedLayer},
+    security,
+    service::{Owner, Service},
     signals::Signals,
 };
 
@@ -86,7 +88,7 @@ pub struct NodeFlags {
     pub monitor: MonitorFlags,
 }
 
-/// The flags of every role that is replicated by Paxos.
+/// The flags of every role that is replicated by a consensus core.
 #[derive(Args)]
 pub(crate) struct ReplicaFlags {
     /// Set the node id, which must be unique in the cluster.
@@ -174,16 +176,16 @@ pub(crate) struct LocksFlags {
 }
 
 /// Runs a node until it fails or receives a signal.
-pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
+pub(crate) async fn run(layer: &Layer, parts: &Parts, format: Format) -> Result<(), CliError> {
     let result = match layer {
-        Layer::Kvpaxos(flags) => run_kv(flags, format).await,
-        Layer::Shardmaster(flags) => run_master(flags, format).await,
-        Layer::Shardkv(flags) => run_shard(Service::Shardkv, flags, format).await,
-        Layer::Txn2pc(flags) => run_shard(Service::Txn2pc, flags, format).await,
-        Layer::Datastore(flags) => run_shard(Service::Datastore, flags, format).await,
-        Layer::Viewservice(flags) => run_view(flags, format).await,
-        Layer::Pbservice(flags) => run_pb(flags, format).await,
-        Layer::Lockmgr(flags) => run_locks(flags, format).await,
+        Layer::Kvpaxos(flags) => run_kv(flags, parts, format).await,
+        Layer::Shardmaster(flags) => run_master(flags, parts, format).await,
+        Layer::Shardkv(flags) => run_shard(Service::Shardkv, flags, parts, format).await,
+        Layer::Txn2pc(flags) => run_shard(Service::Txn2pc, flags, parts, format).await,
+        Layer::Datastore(flags) => run_shard(Service::Datastore, flags, parts, format).await,
+        Layer::Viewservice(flags) => run_view(flags, parts, format).await,
+        Layer::Pbservice(flags) => run_pb(flags, parts, format).await,
+        Layer::Lockmgr(flags) => run_locks(flags, parts, format).await,
         Layer::Gateway(flags) => gateway::serve(flags, format).await,
     };
 
@@ -258,6 +260,7 @@ impl Role {
 struct StartingNode<'a> {
     flags: &'a NodeFlags,
     role: Role,
+    owner: Owner,
     /// The subdirectories of a node with `--groups`. They come before `dir`, so that a failed start
     /// removes the new ones first.
     group_dirs: Option<GroupDirs>,
@@ -275,12 +278,12 @@ impl StartingNode<'_> {
         self.flags.serve(&self.role, server, format).await
     }
 
-    /// Notes the node's groups and its service in the directory, and keeps what the start has created.
+    /// Notes the node's groups, its service and its parts in the directory, and keeps what the start has created.
     fn claim(&mut self) -> Result<(), CliError> {
         if let Some(group_dirs) = &mut self.group_dirs {
             group_dirs.keep(&self.dir)?;
         }
-        self.role.service.claim(&self.dir.path)?;
+        self.owner.claim(&self.dir.path)?;
         self.dir.keep();
         Ok(())
     }
@@ -292,25 +295,24 @@ impl NodeFlags {
         &self,
         role: Role,
         listen: &Addr,
+        parts: &Parts,
     ) -> Result<(StartingNode<'_>, NodeStorage), CliError> {
-        let mut dir = self.lock_dir(role.service, listen)?;
+        let owner = Owner::new(role.service, parts);
+        let mut dir = self.lock_dir(&owner, listen)?;
 
         // A wrong directory is reported below, in preference to a busy port.
-        let is_right_dir = if self.bootstrap {
-            dir.is_empty()
-        } else {
-            wal::directory::DiskIdentity::peek(&*dir.disk)?.node == role.id
-        };
+        let is_right_dir =
+            if self.bootstrap { dir.is_empty() } else { dir.is_of_node(role.id, parts)? };
         if is_right_dir {
             self.check_ports(listen).await?;
         }
 
         if self.bootstrap {
-            dir.init(role.id)?;
+            dir.init(role.id, parts)?;
         }
-        let mut storage = NodeStorage::open_on(dir.disk.clone(), role.id, wal::Config::default())?;
+        let mut storage = parts.open_storage(dir.disk.clone(), role.id, Gid::NONE)?;
         storage.quota_bytes = role.quota_bytes;
-        Ok((StartingNode { flags: self, role, group_dirs: None, dir }, storage))
+        Ok((StartingNode { flags: self, role, owner, group_dirs: None, dir }, storage))
     }
 
     /// Opens the storage of each of the role's groups, and creates it for a new group.
@@ -318,8 +320,10 @@ impl NodeFlags {
         &self,
         role: Role,
         listen: &Addr,
+        parts: &Parts,
     ) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
-        let dir = self.lock_dir(role.service, listen)?;
+        let owner = Owner::new(role.service, parts);
+        let dir = self.lock_dir(&owner, listen)?;
         let mut group_dirs = if self.bootstrap {
             GroupDirs::of_new_node(&dir, role.id)?
         } else {
@@ -327,20 +331,20 @@ impl NodeFlags {
         };
         self.check_ports(listen).await?;
 
-        let mut storages = group_dirs.open(&dir, &role.groups)?;
+        let mut storages = group_dirs.open(&dir, &role.groups, parts)?;
         for storage in &mut storages {
             storage.quota_bytes = role.quota_bytes;
         }
-        Ok((StartingNode { flags: self, role, group_dirs: Some(group_dirs), dir }, storages))
+        Ok((StartingNode { flags: self, role, owner, group_dirs: Some(group_dirs), dir }, storages))
     }
 
     /// Checks the flags, and locks the data directory. Creates it first if `--bootstrap` is set.
-    fn lock_dir(&self, service: Service, listen: &Addr) -> Result<DataDir, CliError> {
+    fn lock_dir(&self, owner: &Owner, listen: &Addr) -> Result<DataDir, CliError> {
         let Some(data) = &self.data else {
             return Err(CliError::usage("--data is missing: pass the node's data directory"));
         };
         security::check_listen(listen)?;
-        service.check_may_use(data)?;
+        owner.check_may_use(data)?;
         if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }
     }
 
@@ -401,8 +405,11 @@ impl NodeFlags {
 
         // Any other error is one of the disk.
         let data = self.data.clone().unwrap_or_default();
+        let owner = Owner::of(&data).unwrap_or_default();
         let hint = if crate::error::is_disk_full(error.kind()) {
             "nothing acknowledged is lost; make space and start the node again"
+        } else if owner.is_some_and(|owner| owner.parts.log.is_some()) {
+            "it may lack acknowledged writes; start the node only from its original files"
         } else {
             "it may lack acknowledged writes; check it with `synod wal verify`, and start the node \
              only from its original files"
@@ -413,7 +420,7 @@ impl NodeFlags {
 }
 
 impl ReplicaFlags {
-    /// Checks the members, and returns the consensus engine of a replica of `service`.
+    /// Checks the members, and returns the options of Paxos for a replica of `service`.
     fn engine(&self, service: Service) -> Result<MultiPaxos, CliError> {
         let id = self.id;
         let Some(own) = self.peers.0.get(&NodeId(id)) else {
@@ -435,13 +442,27 @@ impl ReplicaFlags {
         Ok(MultiPaxos::new(NodeId(id), &founders).origin(origin).leader_lease(self.leader_lease))
     }
 
+    /// Fails if a flag would have no effect on `parts`.
+    fn check_supported_by(&self, parts: &Parts) -> Result<(), CliError> {
+        if let Some(log) = &parts.names.log
+            && self.quota != wal::space::DEFAULT_QUOTA_BYTES
+        {
+            return Err(CliError::usage(format!(
+                "--quota needs Synod's own log, but this program runs on {log}: omit it"
+            )));
+        }
+        parts.check_leader_lease(self.leader_lease)
+    }
+
     /// Opens the node's storage, and returns the options of its server. `groups` is empty unless the
     /// service is a sharded store.
     async fn open(
         &self,
         service: Service,
         groups: BTreeSet<Gid>,
+        parts: &Parts,
     ) -> Result<(StartingNode<'_>, Builder), CliError> {
+        self.check_supported_by(parts)?;
         let memory = self.memory.limit()?;
         let id = NodeId(self.id);
         let engine = self.engine(service)?.tuning(paxos::Tuning::for_memory((memory.bytes)()));
@@ -449,10 +470,10 @@ impl ReplicaFlags {
 
         let role = Role { id, service, groups, quota_bytes: self.quota };
         let (node, storages) = if role.groups.is_empty() {
-            let (node, storage) = self.node.open(role, listen).await?;
+            let (node, storage) = self.node.open(role, listen, parts).await?;
             (node, vec![storage])
         } else {
-            self.node.open_groups(role, listen).await?
+            self.node.open_groups(role, listen, parts).await?
         };
 
         let mut builder = Server::builder(id, self.peers.clone())
@@ -460,6 +481,7 @@ impl ReplicaFlags {
             .snapshot_bytes(self.snapshot_size)
             .memory(memory)
             .network(security::network())
+            .peer_service(peer_service(service, parts))
             .listen(listen.clone());
         for storage in storages {
             builder = builder.storage(storage);
@@ -468,20 +490,40 @@ impl ReplicaFlags {
     }
 }
 
-async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, builder) = flags.open(Service::Kvpaxos, BTreeSet::new()).await?;
-    let server = builder.start(kvpaxos::Store::default()).await?;
-    node.run(server.into_node().with_handle(()), format).await
+/// Returns the name of the RPC service between the replicas. The names differ, so that a replica
+/// cannot join those of another layer or another core, whose messages it would misread.
+fn peer_service(service: Service, parts: &Parts) -> &'static str {
+    if let Some(core) = &parts.names.consensus {
+        // A process makes this name once, and uses it until it exits.
+        return format!("{service}-on-{core}").leak();
+    }
+    match service {
+        Service::Shardkv => "shardkv-replica",
+        Service::Txn2pc => "txn2pc-replica",
+        Service::Datastore => "datastore-replica",
+        // The origin of their Paxos keeps the other layers apart.
+        _ => paxosrsm::server::SERVICE,
+    }
 }
 
-async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, builder) = flags.open(Service::Shardmaster, BTreeSet::new()).await?;
-    let initial_state =
-        shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
-    node.run(shardmaster::server::open(builder, initial_state).await?, format).await
+async fn run_kv(flags: &ReplicaFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
+    let (node, builder) = flags.open(Service::Kvpaxos, BTreeSet::new(), parts).await?;
+    let server = parts.open_replica(builder, ReplicatedLayer::Kvpaxos).await?;
+    node.run(server, format).await
 }
 
-async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result<(), CliError> {
+async fn run_master(flags: &ReplicaFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
+    let (node, builder) = flags.open(Service::Shardmaster, BTreeSet::new(), parts).await?;
+    let server = parts.open_replica(builder, ReplicatedLayer::Shardmaster).await?;
+    node.run(server, format).await
+}
+
+async fn run_shard(
+    service: Service,
+    flags: &ShardFlags,
+    parts: &Parts,
+    format: Format,
+) -> Result<(), CliError> {
     let ShardFlags { replica, groups, master } = flags;
     if replica.listen.is_none()
         && let Some(own) = replica.peers.0.get(&NodeId(replica.id))
@@ -494,34 +536,30 @@ async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result
     }
 
     let groups = groups.iter().copied().map(Gid).collect();
-    let (node, builder) = replica.open(layer, groups).await?;
+    let (node, builder) = replica.open(service, groups, parts).await?;
 
-    // A replica must not join those of another layer, whose commands it could not apply.
-    let peer_service = match layer {
-        Service::Shardkv => "shardkv-replica",
-        Service::Txn2pc => "txn2pc-replica",
-        _ => "datastore-replica",
+    let master = master.0.clone();
+    let layer = match service {
+        Service::Shardkv => ReplicatedLayer::Shardkv { master },
+        Service::Txn2pc => ReplicatedLayer::Txn2pc { master },
+        _ => ReplicatedLayer::Datastore { master },
     };
-    let builder = builder.peer_service(peer_service);
-    let server = match layer {
-        Service::Shardkv => shardkv::server::open(builder, master.0.clone()).await?,
-        Service::Txn2pc => txn2pc::server::open(builder, master.0.clone()).await?,
-        _ => datastore::server::open(builder, master.0.clone()).await?,
-    };
-    node.run(server.with_handle(()), format).await
+    let server = parts.open_replica(builder, layer).await?;
+    node.run(server, format).await
 }
 
-async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
+async fn run_locks(flags: &LocksFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
     let LocksFlags { replica, policy } = flags;
-    let (node, builder) = replica.open(Service::Lockmgr, BTreeSet::new()).await?;
-    let server = lockmgr::server::open(builder, *policy).await?;
-    node.run(server.with_handle(()), format).await
+    let (node, builder) = replica.open(Service::Lockmgr, BTreeSet::new(), parts).await?;
+    let server = parts.open_replica(builder, ReplicatedLayer::Lockmgr { policy: *policy }).await?;
+    node.run(server, format).await
 }
 
-async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
+async fn run_view(flags: &ViewFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
     let me = SERVICE_NODE;
     let addr = flags.listen.0.clone();
-    let (node, storage) = flags.node.open(Role::single(me, Service::Viewservice), &addr).await?;
+    let role = Role::single(me, Service::Viewservice);
+    let (node, storage) = flags.node.open(role, &addr, parts).await?;
     let options =
         viewservice::server::NodeOptions { network: security::network(), me, addr, storage };
     let server = viewservice::server::open(options).await?;
@@ -547,14 +585,14 @@ impl PbFlags {
     }
 }
 
-async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
+async fn run_pb(flags: &PbFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
     let id = NodeId(flags.id);
     let node = &flags.node;
     flags.check_advertised()?;
 
     let (durable, storage) = if flags.durable {
         let role = Role::single(id, Service::Pbservice);
-        let (durable, storage) = node.open(role, &flags.listen.0).await?;
+        let (durable, storage) = node.open(role, &flags.listen.0, parts).await?;
         (Some(durable), storage)
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
@@ -572,7 +610,9 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
         view_addr: flags.view.0.clone(),
         storage,
     };
-    let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
+    let config =
+        pbservice::Config { is_durable: flags.durable, ..pbservice::Config::new(id, advertise) };
+    let server = pbservice::server::open(config, options).await?;
 
     let report = report_role_changes(flags, server.handle.clone());
     let run = async {

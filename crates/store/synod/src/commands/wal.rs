@@ -27,7 +27,7 @@ use crate::{
     error::{CliError, Exit},
     flags::Format,
     group_dirs, output,
-    service::Service,
+    service::{Owner, Service},
 };
 
 /// The length at which `dump` cuts off a printed record, except in JSON output.
@@ -88,6 +88,10 @@ pub(crate) enum WalCommand {
 
 /// Runs a subcommand of `synod wal`. Fails if the log is missing, unreadable or corrupt.
 pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
+    let (WalCommand::Dump { dir } | WalCommand::Verify { dir } | WalCommand::Export { dir }) =
+        &flags.command;
+    check_log_is_built_in(dir)?;
+
     match &flags.command {
         WalCommand::Verify { dir } => match replica_directories(dir)? {
             Some(replicas) => verify_replicas(dir, &replicas, format),
@@ -99,6 +103,21 @@ pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
         },
         WalCommand::Export { dir } => export(dir),
     }
+}
+
+/// Fails if a program with another log has written `dir`.
+fn check_log_is_built_in(dir: &Path) -> Result<(), CliError> {
+    if let Ok(Some(owner)) = Owner::of(dir)
+        && let Some(log) = owner.parts.log
+    {
+        let message = format!(
+            "`wal` reads only Synod's own log, but {} was written with the log {log}: use the tools \
+             of that log",
+            dir.display()
+        );
+        return Err(CliError::new(Exit::Environment, message));
+    }
+    Ok(())
 }
 
 /// Returns the subdirectories that a node lists for its replicas, or `None` if `dir` is not the
@@ -168,9 +187,11 @@ fn replica_hint(dir: &Path) -> Option<String> {
     data_dir::replica_of_groups(dir).map(|_| group_dirs::DAMAGED_REPLICA_HINT.to_owned())
 }
 
-/// Returns whether the log in `dir` is known to hold Paxos records.
-fn is_paxos(dir: &Path) -> bool {
-    Service::of(dir).unwrap_or_default().is_some_and(Service::uses_paxos)
+/// Returns the service whose records are in `dir`, if that is known. Returns `None` for the records of
+/// another consensus core, which only that core can decode.
+fn decodable_service(dir: &Path) -> Option<Service> {
+    let owner = Owner::of(dir).unwrap_or_default()?;
+    owner.parts.consensus.is_none().then_some(owner.service)
 }
 
 /// Rebuilds a primary/backup server from its records. Returns `None` if they are not such records.
@@ -184,7 +205,8 @@ fn replay_pb_server(recovered: Recovered) -> Option<pbservice::Replica> {
 
 /// Prints the keys and values of a primary/backup server's log as JSON Lines.
 fn export(dir: &Path) -> Result<(), CliError> {
-    if is_paxos(dir) || data_dir::is_of_start(dir) {
+    let owner = Owner::of(dir).unwrap_or_default();
+    if owner.is_some_and(|owner| owner.service.uses_consensus()) || data_dir::is_of_start(dir) {
         let message = "holds no primary/backup server: to copy a running store, use `synod backup`";
         return Err(CliError::new(Exit::Environment, format!("{} {message}", dir.display())));
     }
@@ -259,7 +281,7 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
 
 /// Scans the log. Also returns the slot below which a Paxos log needs a snapshot, or else 0.
 fn scan_log(dir: &Path) -> Result<(Inspection, u64), CliError> {
-    let is_paxos = is_paxos(dir);
+    let is_paxos = decodable_service(dir).is_some_and(Service::uses_consensus);
     let mut highest_floor = 0;
     let report = wal::internals::inspect_dir(dir, &mut |entry| {
         if is_paxos
@@ -286,7 +308,7 @@ fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, Str
         }
         // A service creates the file before its first record.
         Ok(file) if file.exists() || !report.has_had_records() => return Ok(file),
-        Ok(file) if matches!(Service::of(dir), Ok(None)) => return Ok(file),
+        Ok(file) if matches!(Owner::of(dir), Ok(None)) => return Ok(file),
         Ok(_) => "is missing",
     };
     let hint =
@@ -312,7 +334,7 @@ fn check_small_files(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<
     let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
     match read_cluster_file(dir, report) {
         Ok(file) => {
-            let damage = Service::of(dir)
+            let damage = Owner::of(dir)
                 .err()
                 .map(|error| Damage { file: SERVICE_FILE.to_owned(), message: error.message });
             (store.with_cluster_file(Arc::new(file)), damage)
@@ -469,7 +491,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
 
 /// Prints every frame of the log in `dir`, and then the verdict.
 fn dump(dir: &Path, format: Format) -> Result<(), CliError> {
-    let service = Service::of(dir).unwrap_or_default();
+    let service = decodable_service(dir);
     let mut printed = Ok(());
     let report = wal::internals::inspect_dir(dir, &mut |entry| {
         if printed.is_ok() {

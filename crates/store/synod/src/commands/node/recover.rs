@@ -108,6 +108,7 @@ impl Directory {
             let hint = format!("pass --data {}", parent.display());
             Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")))
         } else if self.data.join(wal::directory::IDENTITY_FILE).exists()
+            || self.data.join(storage::SERVICE_FILE).exists()
             || data_dir::is_of_groups(&self.data)
         {
             let hint = "only a node of `synod start` can be recovered";

@@ -90,7 +90,11 @@ impl Commands {
     /// Parses one command. `format` applies unless it has `-o`.
     pub(super) fn parse(&mut self, words: &[String], format: Format) -> Result<Action, CliError> {
         // Messages and examples name the commands with the program, and are pasted like that.
-        let words = words.strip_prefix(&["synod".to_owned()]).unwrap_or(words);
+        let program = self.0.get_bin_name().unwrap_or("synod");
+        let words = match words {
+            [first, rest @ ..] if first == "synod" || first == program => rest,
+            _ => words,
+        };
         if let [command, steps @ ..] = words
             && command == "txn"
             && steps.first().is_some_and(|step| step.contains(char::is_whitespace))
@@ -100,7 +104,7 @@ impl Commands {
 
         let name = words.iter().find(|word| self.0.find_subcommand(word).is_some());
         if let Some(name) = name.filter(|name| REFUSED.contains(&name.as_str())) {
-            let hint = format!("run `synod {name}` in another terminal");
+            let hint = format!("run `{program} {name}` in another terminal");
             return Err(CliError::usage(format!("the shell runs only client commands: {hint}")));
         }
 

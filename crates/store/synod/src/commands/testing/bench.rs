@@ -13,13 +13,14 @@ use tokio::task::JoinSet;
 
 use super::{
     flags::StoreKind,
-    local_cluster::{pass_or_fail, supervise},
+    local_cluster::{pass_or_fail, sharded_topology, supervise},
 };
 use crate::{
     error::{CliError, Exit},
     features::{Feature, unsupported},
     flags::{ClientFlags, Format, value_name},
     output,
+    parts::Parts,
     service::Service,
     store::{self, Client, Connections, Need, StoreAddr},
 };
@@ -40,7 +41,8 @@ const MAX_ZIPF_EXPONENT: f64 = 10.0;
 const MAX_TXN_KEYS: u64 = 10_000_000;
 
 /// Runs the benchmark. Fails if any request does.
-pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &BenchFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
+    parts.check_leader_lease(flags.leader_lease)?;
     let running = find_running(flags).await?;
     let store = match &running {
         Some(StoreAddr::Pb { .. }) => return Err(unsupported(Service::Pbservice, "bench --addr")),
@@ -48,7 +50,7 @@ pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliErr
         Some(StoreAddr::Shard { .. } | StoreAddr::Cluster { .. }) => Some(StoreKind::Shard),
         _ => flags.store,
     };
-    let topology = topology(flags, store)?;
+    let topology = topology(flags, store, parts)?;
 
     supervise(None, async |dir| {
         let store = match topology {
@@ -114,7 +116,11 @@ async fn find_running(flags: &BenchFlags) -> Result<Option<StoreAddr>, CliError>
 }
 
 /// Returns the topology that the flags describe. Rejects flags that would have no effect.
-fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, CliError> {
+fn topology(
+    flags: &BenchFlags,
+    store: Option<StoreKind>,
+    parts: &Parts,
+) -> Result<Topology, CliError> {
     let is_txn = flags.workload.is_transactional();
     let is_sharded =
         store == Some(StoreKind::Shard) || is_txn || flags.groups.is_some() || flags.colocated;
@@ -168,7 +174,7 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
         _ if is_lock => Topology::Locks,
         _ if flags.colocated => Topology::Sharded(vec![groups.collect()]),
         _ if flags.shards.is_some() => Topology::Sharded(groups.map(|gid| vec![gid]).collect()),
-        _ if is_sharded => Topology::Start(REPLICAS * groups.count() as u16),
+        _ if is_sharded => sharded_topology(REPLICAS * groups.count() as u16, parts),
         _ => Topology::Kv,
     })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ::cluster::{overview::Overview, planner::FORM_AFTER, registry::FIRST_SET};
 use clap::Args;
 use history_checker::MarkKind;
-use process_cluster::{Connections, ProcessCluster, REPLICAS, Recorder, cluster};
+use process_cluster::{Connections, ProcessCluster, REPLICAS, Recorder, Topology, cluster};
 use protocol::Rng;
 use shardkv::{Gid, ShardId};
 use shardmaster::Change;
@@ -13,11 +13,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     flags::{ProcessClusterFlags, StoreKind},
-    local_cluster::{Reporter, new_cluster, supervise},
+    local_cluster::{Reporter, new_cluster, sharded_topology, supervise},
 };
 use crate::{
     error::CliError,
     flags::{Format, parse_duration, value_name},
+    parts::Parts,
 };
 
 /// The number of groups of the sharded store.
@@ -62,7 +63,7 @@ pub(crate) struct ChaosFlags {
 }
 
 /// Runs the chaos test. Fails if it is interrupted or a check fails.
-pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &ChaosFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
     let store = flags.store;
     if store == StoreKind::Pb {
         return Err(CliError::usage(
@@ -72,18 +73,25 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
     if flags.replace && store == StoreKind::Kv {
         return Err(CliError::usage("the members of --store kv are fixed: omit it or --replace"));
     }
+    if flags.replace {
+        parts.require_built_in("--replace", "omit it")?;
+    }
+    parts.check_leader_lease(flags.leader_lease)?;
 
     supervise(flags.cluster.dir.as_deref(), async |dir| {
         let can_partition = false;
         let reporter = Reporter::new(&flags.cluster, format)?;
-        let nodes = GROUPS * REPLICAS;
-        let mut cluster = new_cluster(store, nodes, &flags.cluster, dir, can_partition)?;
+        let sharded = sharded_topology(GROUPS * REPLICAS, parts);
+        let mut cluster = new_cluster(store, sharded, &flags.cluster, dir, can_partition)?;
         cluster.nodes.leader_lease = flags.leader_lease;
         let workload = cluster.start(ACCOUNTS).await?;
         let connections = cluster.connections.clone();
         let recorder = cluster.recorder.clone();
 
-        if let Connections::Shard(store) = &connections {
+        // The groups of `serve` have all joined by now.
+        if let Topology::Start(_) = cluster.nodes.topology
+            && let Connections::Shard(store) = &connections
+        {
             recorder.log(&format!("the spares form groups once they are up for {FORM_AFTER:?}"));
             if !flags.replace {
                 kill_new_groups(&mut cluster, store.shardkv()).await?;
@@ -106,8 +114,10 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
         let seconds = flags.duration.as_secs_f64();
         let lease = if flags.leader_lease { " --leader-lease" } else { "" };
         let replace = if flags.replace { " --replace" } else { "" };
+        let program = parts.program_name();
+        let store = value_name(&store);
         let command =
-            format!("chaos --store {} --duration {seconds}s{lease}{replace}", value_name(&store));
+            format!("{program} chaos --store {store} --duration {seconds}s{lease}{replace}");
         reporter.finish(&mut cluster, workload, &command).await
     })
     .await
@@ -140,7 +150,7 @@ async fn kill_new_groups(
 
 /// Returns the groups of a sharded store, and [`Gid::NONE`] for any other.
 fn groups(cluster: &ProcessCluster) -> Vec<Gid> {
-    let gids: Vec<_> = cluster.nodes.registry.sets.keys().copied().collect();
+    let gids = cluster.nodes.groups();
     if gids.is_empty() { vec![Gid::NONE] } else { gids }
 }
 

@@ -12,7 +12,7 @@ use clap::{Args, Parser};
 use gateway::{Gateway, users::Users};
 use history_checker::MarkKind;
 use process_cluster::{
-    Connections, Partition, ProcessCluster, Processes, REPLICAS, check_failed,
+    Connections, Partition, ProcessCluster, Processes, REPLICAS, Topology, check_failed,
     cluster::{self, HealthyView},
 };
 use protocol::Gid;
@@ -21,7 +21,7 @@ use viewservice::SERVICE_NODE;
 
 use super::{
     flags::{ProcessClusterFlags, StoreKind},
-    local_cluster::{Reporter, new_cluster, supervise},
+    local_cluster::{Reporter, new_cluster, sharded_topology, supervise},
 };
 use crate::{
     commands::shell::{self, ShellFlags},
@@ -29,6 +29,7 @@ use crate::{
     error::CliError,
     flags::{Format, parse_duration, value_name},
     monitor,
+    parts::Parts,
 };
 
 /// The number of accounts in the bank workload.
@@ -58,13 +59,15 @@ pub(crate) struct DemoFlags {
 /// Runs the demo, whose shell has the commands of `program`. Fails if it is interrupted or a check fails.
 pub(crate) async fn run(
     flags: &DemoFlags,
+    parts: &Parts,
     program: clap::Command,
     format: Format,
 ) -> Result<(), CliError> {
     supervise(flags.cluster.dir.as_deref(), async |dir| {
         let can_partition = true;
         let reporter = Reporter::new(&flags.cluster, format)?;
-        let mut cluster = new_cluster(flags.store, NODES, &flags.cluster, dir, can_partition)?;
+        let sharded = sharded_topology(NODES, parts);
+        let mut cluster = new_cluster(flags.store, sharded, &flags.cluster, dir, can_partition)?;
         cluster.nodes.down_after = Some(DOWN_AFTER);
         let _console = start_console(&cluster)?;
         let workload = cluster.start(ACCOUNTS).await?;
@@ -81,10 +84,11 @@ pub(crate) async fn run(
 
         let store = value_name(&flags.store);
         let pause = flags.pause.as_millis();
-        let command = format!("demo --no-shell --store {store} --pause {pause}ms");
+        let name = parts.program_name();
+        let command = format!("{name} demo --no-shell --store {store} --pause {pause}ms");
         reporter.finish(&mut cluster, workload, &command).await?;
         if !flags.no_shell && std::io::stdin().is_terminal() {
-            open_shell(&cluster.nodes, program, format).await?;
+            open_shell(&mut cluster.nodes, &name, program, format).await?;
         }
         Ok(())
     })
@@ -109,17 +113,32 @@ fn start_console(cluster: &ProcessCluster) -> Result<Gateway, CliError> {
     Ok(gateway)
 }
 
-/// Opens `synod shell` on the demo's cluster.
+/// Opens the shell on the demo's cluster. `name` is that of this program.
 async fn open_shell(
-    nodes: &Processes,
+    nodes: &mut Processes,
+    name: &str,
     program: clap::Command,
     format: Format,
 ) -> Result<(), CliError> {
     let running = nodes.running().into_iter().zip(nodes.pids());
     let pids: Vec<_> = running.map(|(node, pid)| format!("{}={pid}", node.0)).collect();
     eprintln!("\nThe nodes run until you quit. Their process ids, for kill -9: {}", pids.join(" "));
+
+    // Three lines fit on the screen, and show how to run a group by hand.
+    if nodes.topology == Topology::Kv {
+        eprintln!("These lines start a killed node again:");
+        for node in nodes.running() {
+            let arguments = nodes.arguments(node);
+            eprintln!(
+                "  {name} {} --data {}",
+                arguments.trim_end(),
+                nodes.data_dir(node).display()
+            );
+        }
+    }
+
     let command = format!("shell --addr {}", nodes.client_addr());
-    eprintln!("$ synod {command}");
+    eprintln!("$ {name} {command}");
 
     let flags = ShellFlags::try_parse_from(command.split(' ')).map_err(check_failed)?;
     shell::run(&flags, program, format).await
@@ -191,9 +210,12 @@ impl Demo<'_> {
             self.pause().await;
         }
         // This comes before the other faults, so that no spare is left to replace their nodes.
-        self.lose_node().await?;
-        self.cluster.wait_for_groups(2).await?;
-        self.pause().await;
+        // The members of `serve` are fixed, and both of its groups have joined by now.
+        if let Topology::Start(_) = self.cluster.nodes.topology {
+            self.lose_node().await?;
+            self.cluster.wait_for_groups(2).await?;
+            self.pause().await;
+        }
 
         let map = cluster::shard_map(store).await?;
         // One of the keys that all clients of the workload share.

@@ -10,7 +10,7 @@ use crate::flags::parse_duration;
 /// The kind of store that `demo`, `chaos` or `bench` starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StoreKind {
-    /// Start a single Paxos group.
+    /// Start a single replicated group.
     Kv,
     /// Start a primary and a backup.
     Pb,

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, path::Path, pin::Pin};
 use anyhow::Context;
 use history_checker::Completion;
 use process_cluster::{
-    BankCounts, Check, Latencies, ProcessCluster, RunOptions, RunReport, Topology, Workload,
-    longest_outage,
+    BankCounts, Check, Latencies, ProcessCluster, REPLICAS, RunOptions, RunReport, Topology,
+    Workload, longest_outage,
 };
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,6 +22,7 @@ use crate::{
     flags::Format,
     output,
     output_file::OutputFile,
+    parts::Parts,
 };
 
 /// Runs `work` in a `LocalSet` with a directory for its nodes, until it ends or a signal arrives.
@@ -71,11 +72,23 @@ pub async fn supervise(
     result
 }
 
-/// Configures the cluster of `demo` or `chaos` in `dir`, without starting it. A sharded store
-/// consists of `nodes` nodes of `synod start`.
+/// Returns the topology of a sharded store on this many `nodes`, which form a group for every three.
+///
+/// These are nodes of `synod start`, where those left over are spares. `start` does not run on other
+/// parts, so there each node runs `serve`, and the shardmaster has three further nodes.
+pub(crate) fn sharded_topology(nodes: u16, parts: &Parts) -> Topology {
+    if parts.are_built_in() {
+        return Topology::Start(nodes);
+    }
+    let groups = 1..=u32::from(nodes / REPLICAS);
+    Topology::Sharded(groups.map(|gid| vec![gid]).collect())
+}
+
+/// Configures the cluster of `demo` or `chaos` in `dir`, without starting it. Only a sharded store
+/// uses the topology `sharded`.
 pub(crate) fn new_cluster(
     store: StoreKind,
-    nodes: u16,
+    sharded: Topology,
     flags: &ProcessClusterFlags,
     dir: &Path,
     can_partition: bool,
@@ -83,7 +96,7 @@ pub(crate) fn new_cluster(
     let topology = match store {
         StoreKind::Kv => Topology::Kv,
         StoreKind::Pb => Topology::PrimaryBackup { durable: true },
-        StoreKind::Shard => Topology::Start(nodes),
+        StoreKind::Shard => sharded,
     };
     let ProcessClusterFlags { clients, seed, max_outage, .. } = *flags;
     Ok(ProcessCluster::new(topology, RunOptions { clients, seed, max_outage, can_partition }, dir)?)
@@ -104,7 +117,8 @@ impl<'a> Reporter<'a> {
         Ok(Self { flags, format, history, html: flags.html.open()? })
     }
 
-    /// Stops the clients, runs all checks and prints the verdict. Fails if a check does.
+    /// Stops the clients, runs all checks and prints the verdict. Fails if a check does. `command`
+    /// repeats the run, once the clients and the seed are added.
     pub(crate) async fn finish(
         &self,
         cluster: &mut ProcessCluster,
@@ -113,7 +127,7 @@ impl<'a> Reporter<'a> {
     ) -> Result<(), CliError> {
         let report = cluster.finish(workload).await?;
         let seed = cluster.seed;
-        let command = format!("synod {command} --clients {} --seed {seed}", self.flags.clients);
+        let command = format!("{command} --clients {} --seed {seed}", self.flags.clients);
         for Check { name, result, .. } in &report.checks {
             if let Err(error) = result {
                 eprintln!("{name}: {error}");
