@@ -1,4 +1,5 @@
 //! Tests of the replaced parts. They need all features.
 
+mod programs;
 mod raft;
 mod redb_log;
