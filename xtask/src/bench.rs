@@ -1,8 +1,8 @@
 //! `cargo xtask bench TOPIC`: measures tables of `docs/reference/performance.md`, and draws their charts.
 //!
 //! A measurement is one run of a program that takes flags and prints a JSON object: `synod bench`,
-//! or a program of `xtask/peers`. The compared systems (*sides*) alternate in each round, so that
-//! other load on the machine affects all of them.
+//! or a program of `xtask/peers` or `tests/swaps`. The compared systems (*sides*) alternate in each
+//! round, so that other load on the machine affects all of them.
 
 mod charts;
 mod report;
@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use charts::CHARTS;
 use serde_json::{Value, json};
-use topics::{ROUNDS, SIMULATION, Side, TOPICS, Topic, WITHOUT};
+use topics::{EITHER_CORE, ROUNDS, SIMULATION, Side, TOPICS, Topic, WITHOUT};
 
 use crate::{
     Workspace,
@@ -80,17 +80,23 @@ fn build(workspace: &Workspace, plans: &[Plan<'_>]) -> Result<()> {
         Ok(())
     };
     let Workspace { root, target } = workspace;
-    let features: BTreeSet<_> =
-        plans.iter().map(|plan| plan.topic.program.map(|program| program.feature)).collect();
 
-    if features.contains(&None) || features.contains(&Some("stack")) {
+    if plans.iter().any(|plan| plan.topic.runs_synod()) {
         build(root, target, &["--release", "--package", "synod", "--bin", "synod"])?;
+    }
+    if plans.iter().any(|plan| plan.topic.runs_either_core()) {
+        let arguments =
+            ["--release", "--package", "swaps", "--features", "raft", "--bin", EITHER_CORE];
+        build(root, target, &arguments)?;
     }
     if plans.iter().flat_map(|plan| &plan.sides).any(|side| side.arguments == SIMULATION) {
         // Virtual time is the same in every profile, so use the build of the tests.
         build(root, target, &["--workspace", "--example", "scale"])?;
     }
-    let features = features.into_iter().flatten().collect::<Vec<_>>().join(",");
+
+    let programs = plans.iter().filter_map(|plan| plan.topic.program);
+    let features: BTreeSet<_> = programs.map(|program| program.feature).collect();
+    let features = features.into_iter().collect::<Vec<_>>().join(",");
     if !features.is_empty() {
         build(
             &root.join("xtask/peers"),
@@ -108,6 +114,9 @@ fn measure_once(target: &Path, folder: &Path, topic: &Topic, arguments: &[&str])
     if let [SIMULATION, flags @ ..] = arguments {
         program = isolated(&target.join("debug/examples/scale"));
         program.args(flags);
+    } else if let [EITHER_CORE, core, "--workload", workload, flags @ ..] = arguments {
+        program = isolated(&target.join("release").join(EITHER_CORE));
+        program.env("CONSENSUS", core).args(["bench", workload, "--output", "json"]).args(flags);
     } else if let Some(peer) = topic.program {
         program = isolated(&target.join("peers/release").join(peer.name));
         program.arg("--synod").arg(synod).args(arguments);

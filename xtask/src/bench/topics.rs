@@ -15,6 +15,21 @@ pub(super) struct Topic {
     pub(super) ratios: &'static [&'static str],
 }
 
+impl Topic {
+    /// Returns whether the topic measures the `synod` binary, with `synod bench` or from outside.
+    pub(super) fn runs_synod(&self) -> bool {
+        match self.program {
+            Some(program) => program.feature == "stack",
+            None => !self.runs_either_core(),
+        }
+    }
+
+    /// Returns whether the topic runs [`EITHER_CORE`].
+    pub(super) fn runs_either_core(&self) -> bool {
+        self.sides.iter().any(|side| side.arguments.starts_with(EITHER_CORE))
+    }
+}
+
 /// A program of `xtask/peers`.
 #[derive(Clone, Copy)]
 pub(super) struct Program {
@@ -37,6 +52,8 @@ pub(super) const ROUNDS: &str = "--rounds";
 pub(super) const WITHOUT: &str = "--without";
 /// The arguments of a side that runs the example `scale` of `layer-suites` instead of the topic's program.
 pub(super) const SIMULATION: &str = "simulation";
+/// A program of `tests/swaps`. A side whose arguments are this name and a consensus core runs `bench` on that core.
+pub(super) const EITHER_CORE: &str = "paxos-or-raft";
 
 const PEERS: Option<Program> = Some(Program { name: "peers", feature: "stack" });
 const FAULTS: Option<Program> = Some(Program { name: "faults", feature: "stack" });
@@ -276,6 +293,19 @@ pub(super) const TOPICS: &[Topic] = &[
         grids: &["--workload failover --duration 10s --rounds 3"],
         columns: &["events", "min_ms", "p50_ms", "max_ms"],
         ratios: &["p50_ms"],
+    },
+    Topic {
+        name: "raft",
+        program: None,
+        sides: &[
+            Side { name: "paxos", arguments: "paxos-or-raft paxos" },
+            Side { name: "raft-rs", arguments: "paxos-or-raft raft" },
+        ],
+        grids: &[
+            "--workload put,get --clients 1,64 --store kv --warmup 1s --duration 5s --rounds 5",
+        ],
+        columns: WITH_CPU,
+        ratios: RATE,
     },
     Topic {
         name: "core",
