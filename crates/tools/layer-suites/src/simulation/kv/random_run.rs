@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use protocol::{Rng, Time};
-use simulator::{Fault, FaultPlan, random_partition};
+use protocol::Rng;
+use simulator::FaultPlan;
 
 use super::Params;
 use crate::simulation::{
-    random_runs::{RunSummary, run},
+    random_runs::{RunSummary, add_leader_churn, run},
     sim_cluster::StoreParams,
     workload::WorkloadParams,
 };
@@ -18,22 +18,6 @@ use crate::simulation::{
 const FAULT_PHASE: Duration = Duration::from_millis(2500);
 const MAX_CLIENTS: u64 = 12;
 const MAX_KEYS: u64 = 8;
-
-/// A kind of short fault that can cost a leader its role.
-#[derive(Clone, Copy)]
-enum ChurnFault {
-    Pause,
-    Cut,
-    Partition,
-    Crash,
-}
-
-/// The kinds of faults that a run with leader churn may use: pauses, also link faults, or also crashes.
-const CHURN_FAULT_SETS: [&[ChurnFault]; 3] = [
-    &[ChurnFault::Pause],
-    &[ChurnFault::Pause, ChurnFault::Cut, ChurnFault::Partition],
-    &[ChurnFault::Pause, ChurnFault::Cut, ChurnFault::Partition, ChurnFault::Crash],
-];
 
 pub fn run_kv(seed: u64) -> RunSummary {
     let (params, plan) = setup(seed);
@@ -59,7 +43,7 @@ pub fn setup_with(seed: u64, replicas: Option<u16>) -> (Params, FaultPlan) {
         plan.profile.duplication = 0;
     }
     if has_churn {
-        add_leader_churn(seed, &params, &mut plan);
+        add_leader_churn(seed, &params.nodes(), &mut plan);
     }
     (params, plan)
 }
@@ -107,47 +91,4 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
         params.group.write_failure_rate = 1 << rng.below(8);
     }
     params
-}
-
-/// Replaces the plan's faults with many short ones and adds disk stalls, so that leaders change
-/// constantly.
-///
-/// A vote may then reach a leader that has lost and regained leadership since requesting it, and
-/// new leaders must complete the proposals of their predecessors.
-fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
-    let mut rng = Rng::new(seed).fork(0x3D_71_4F);
-    plan.profile.delay.max = Duration::from_micros(400 + rng.below(3000));
-    plan.profile.stragglers = 200;
-    plan.profile.loss = rng.below(300);
-    plan.profile.stalls = rng.below(120);
-    plan.profile.sync_latency.max = Duration::from_millis(1);
-    plan.faults.clear();
-
-    let nodes = params.nodes();
-    let interval = Duration::from_millis(20 << rng.below(2));
-    let kinds = rng.pick(&CHURN_FAULT_SETS);
-
-    let mut start = Time::ZERO.plus(Duration::from_millis(100));
-    while start < plan.fault_phase_end {
-        let node = rng.pick(&nodes);
-        let peer = rng.pick(&nodes);
-        let duration = rng.between(Duration::from_millis(5), interval);
-        let end = start.plus(duration);
-        match rng.pick(kinds) {
-            ChurnFault::Pause => plan.faults.push((start, Fault::Pause(node, duration))),
-            ChurnFault::Cut => {
-                plan.faults.push((start, Fault::Cut { from: node, to: peer }));
-                plan.faults.push((end, Fault::Heal));
-            }
-            ChurnFault::Partition => {
-                let partition = Fault::Partition(random_partition(&mut rng, &nodes));
-                plan.faults.extend([(start, partition), (end, Fault::Heal)]);
-            }
-            ChurnFault::Crash => {
-                plan.faults.extend([(start, Fault::Crash(node)), (end, Fault::Restart(node))]);
-            }
-        }
-        start = start.plus(rng.between(Duration::from_millis(5), 2 * interval));
-    }
-    plan.faults.sort_by_key(|(start, _)| *start);
 }
