@@ -40,6 +40,10 @@ pub use tracing::Level;
 /// Set `Core::Output` to [`Output`], and emit it with [`Effects::output_immediately`]. A core with
 /// outputs of its own converts them instead, and the replica drops those that do not convert.
 pub trait Consensus: Core<Output: TryInto<Output>> {
+    /// Whether at most one member leads in each [`Status::term`], as in Raft. In Paxos, the ballots of
+    /// two leaders can have the same round.
+    const HAS_UNIQUE_TERMS: bool = true;
+
     /// Appends `command` to the log. Returns `responder` in [`Output::Committed`] or
     /// [`Output::Failed`].
     ///

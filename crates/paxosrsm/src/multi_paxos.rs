@@ -17,6 +17,8 @@ use crate::{
 };
 
 impl Consensus for Paxos {
+    const HAS_UNIQUE_TERMS: bool = false;
+
     fn propose(&mut self, _: Time, command: Bytes, responder: Responder, fx: &mut Fx) {
         self.on_command(responder, command, fx);
     }
