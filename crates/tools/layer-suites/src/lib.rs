@@ -9,7 +9,8 @@
 //! layer_suites::check_stores(Parts::default().consensus(new_engine).replicas(1));
 //! ```
 //!
-//! - [`check_consensus`] runs a consensus core in a deterministic simulation.
+//! - [`check_consensus`] runs a consensus core in a deterministic simulation. [`judge_consensus`]
+//!   offers the same tests as a program, for `cargo xtask project consensus`.
 //! - [`check_stores`] runs the real servers of the key/value store, the sharded store and a bank on
 //!   any [`Parts`]: consensus, log, disk and network.
 //!
@@ -21,7 +22,7 @@
 //! The default, `full`, builds every layer. Without it, each of the features `kvpaxos`, `lockmgr`,
 //! `shardkv`, `txn2pc`, `datastore` and `pbservice` adds the equipment for that layer and those
 //! below it, so that its tests run while another layer does not compile. [`check_consensus`] needs
-//! `kvpaxos`, and [`check_stores`] needs `full`.
+//! only `paxosrsm`, and [`check_stores`] needs `full`.
 //!
 //! # Limits
 //!
@@ -38,7 +39,7 @@
 #![cfg_attr(not(feature = "full"), allow(unused, reason = "the other layers use it"))]
 
 mod cluster;
-#[cfg(feature = "kvpaxos")]
+#[cfg(feature = "paxosrsm")]
 mod consensus;
 #[allow(missing_docs, reason = "equipment of Synod's own tests")]
 #[cfg(feature = "shardkv")]
@@ -57,8 +58,8 @@ pub use cluster::Placement;
 #[cfg(feature = "pbservice")]
 pub use cluster::VIEW_LABEL;
 pub use cluster::{Parts, SHARDS, Service, TestCluster, wait_until};
-#[cfg(feature = "kvpaxos")]
-pub use consensus::{MAX_TRAILING_ENTRIES, check_consensus};
+#[cfg(feature = "paxosrsm")]
+pub use consensus::{MAX_TRAILING_ENTRIES, check_consensus, judge_consensus};
 #[cfg(feature = "shardkv")]
 pub use layer::{GroupMachine, Layer, StoreLimits};
 #[cfg(feature = "full")]

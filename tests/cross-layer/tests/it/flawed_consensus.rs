@@ -96,6 +96,8 @@ impl Core for FlawedPaxos {
 }
 
 impl Consensus for FlawedPaxos {
+    const HAS_UNIQUE_TERMS: bool = Paxos::HAS_UNIQUE_TERMS;
+
     fn propose(&mut self, _: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
         match FLAW.get() {
             Flaw::CommitsBeforeDurable => self.commit(vec![command], vec![responder], fx),
@@ -166,16 +168,16 @@ impl ConsensusEngine for FlawedEngine {
 fn suite_names_broken_guarantee_and_simplest_check() {
     // The flaw, the size of the group, the guarantee, and the check.
     let flaws = [
-        (Flaw::NeverElects, 3, "progress", "elects a leader"),
-        (Flaw::LeavesGap, 1, "order", "commits and reads"),
-        (Flaw::CommitsTwice, 1, "validity", "commits and reads"),
-        (Flaw::SwapsResponders, 1, "linearizability", "concurrent"),
-        (Flaw::CommitsBeforeDurable, 1, "agreement", "only what is durable"),
-        (Flaw::LosesRecords, 1, "agreement", "only what is durable"),
-        (Flaw::ReadsLocally, 3, "linearizability", "only what is durable"),
-        (Flaw::NeverTruncatesLog, 1, "bounded log", "truncates its log"),
-        (Flaw::RecoversDespiteGap, 1, "order", "lost snapshot"),
-        (Flaw::RefusesAndCommits, 3, "exactly once", "competing leaders"),
+        (Flaw::NeverElects, 3, "progress", "elects_a_leader"),
+        (Flaw::LeavesGap, 1, "order", "commits_through_every_member"),
+        (Flaw::CommitsTwice, 1, "validity", "commits_through_every_member"),
+        (Flaw::SwapsResponders, 1, "responders", "concurrent"),
+        (Flaw::CommitsBeforeDurable, 1, "agreement", "entries_survive_a_power_cut"),
+        (Flaw::LosesRecords, 1, "agreement", "entries_survive_a_power_cut"),
+        (Flaw::ReadsLocally, 3, "linearizable reads", "(reads)"),
+        (Flaw::NeverTruncatesLog, 1, "bounded log", "truncates_its_log"),
+        (Flaw::RecoversDespiteGap, 1, "order", "lost_snapshot"),
+        (Flaw::RefusesAndCommits, 3, "validity", "(replicate)"),
     ];
 
     let mut misnamed = Vec::new();
@@ -185,7 +187,7 @@ fn suite_names_broken_guarantee_and_simplest_check() {
         let suite = || layer_suites::check_consensus(&[size], new_engine);
         let message = simulator::panic_message(&format!("{flaw:?}"), suite);
 
-        let is_named = message.starts_with(guarantee) && message.contains(check);
+        let is_named = message.starts_with(&format!("Broken rule: {guarantee}")) && message.contains(check);
         if !is_named || !message.contains("SYNOD_SEED=") {
             misnamed.push(format!("{flaw:?}: {message}"));
         }

@@ -5,27 +5,19 @@
 //! back all other messages, and ends the round at the moment when a member campaigns, wins or
 //! commits. It may then let the winner reach only a minority, and restart members. Later rounds get
 //! the messages that were held back.
+//!
+//! Several stages use the adversary. It proposes, restarts, reads and takes snapshots only in the
+//! stages that have these.
 
 use std::time::Duration;
 
-use history_checker::Invocation;
-use kvpaxos::{Command, Query};
-use paxosrsm::{
-    Codec, ConsensusEngine, RequestError,
-    consensus::{Consensus, Role, Status},
-    message::{Reply, Request},
-    sessions,
-};
+use paxosrsm::consensus::{Role, Status};
 use protocol::{NodeId, Rng};
 use simulator::{DurationRange, Fault};
 
-use super::Subject;
-use crate::simulation::{
-    clients::{Clerk, RpcResult, Step},
-    code_probes::CodeProbes,
-    history::OperationResult,
-    kv::{Node, clients::decode, script::KvCluster},
-    sim_cluster::{StoreParams, append, get, reliable_plan},
+use super::{
+    contract::Contract,
+    group::{ALL, COMMAND, Group, List, Operation, Others, Setup, Stage, note, status},
 };
 
 const ROUNDS: u64 = 40;
@@ -37,12 +29,6 @@ const MINORITY_TIME: Duration = Duration::from_millis(12);
 const TIME_ALONE: Duration = Duration::from_millis(1200);
 /// The time that a snapshot and the truncation of the log take.
 const SNAPSHOT_TIME: Duration = Duration::from_millis(15);
-/// Longer than any round.
-const PAUSE: Duration = Duration::from_secs(60);
-/// The time for which a client waits for its only attempt.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The rate of a link that holds back all messages, per mille.
-const ALL: u64 = 1000;
 
 /// A change in the status of a member.
 #[derive(Clone, Copy, PartialEq)]
@@ -50,13 +36,6 @@ enum Change {
     Campaigns,
     Wins,
     Commits,
-}
-
-/// What the members do that are not connected.
-#[derive(Clone, Copy)]
-enum Others {
-    Run,
-    Pause,
 }
 
 /// How likely each move is, per mille. Each run draws its own, because some bugs show only if one
@@ -95,54 +74,44 @@ impl Rates {
     }
 }
 
-struct Adversary<E: ConsensusEngine> {
-    cluster: KvCluster<E>,
+struct Adversary {
+    group: Group,
     rng: Rng,
     rates: Rates,
     nodes: Vec<NodeId>,
     /// The status of each member after its latest event.
     statuses: Vec<Status>,
     connected: Vec<NodeId>,
-    requests: u64,
 }
 
-pub(super) fn run<E: ConsensusEngine>(mut subject: Subject<E>, seed: u64) {
-    let mut rng = Rng::new(seed).fork(0xAD_5E);
-    let nodes = subject.params.nodes();
-    let mut plan = reliable_plan(seed);
-    plan.profile.delay = DurationRange::new(Duration::from_micros(200), Duration::from_millis(2));
-    plan.profile.sync_latency.max = Duration::from_millis(1 << rng.below(4));
-    subject.params.workload.timeout = CLIENT_TIMEOUT;
-    let rates = Rates::random(&mut rng);
+pub(super) fn run(mut setup: Setup<'_>) -> Group {
+    let mut rng = setup.rng.fork(1);
+    let profile = &mut setup.plan.profile;
+    profile.delay = DurationRange::new(Duration::from_micros(200), Duration::from_millis(2));
+    profile.sync_latency.max = Duration::from_millis(1 << rng.below(4));
 
+    let mut group = setup.start();
+    group.run_until(ROUND_TIMEOUT, Contract::is_founded);
+
+    let mut rates = Rates::random(&mut rng);
+    if group.stage < Stage::Restart {
+        rates.restart = 0;
+    }
     let mut adversary = Adversary {
-        cluster: subject.start(plan),
         rng,
         rates,
-        statuses: vec![Status::default(); nodes.len()],
-        nodes,
+        nodes: group.nodes.clone(),
+        statuses: vec![Status::default(); group.nodes.len()],
         connected: Vec::new(),
-        requests: 0,
+        group,
     };
-    adversary.wait_for_founding();
     for _ in 0..ROUNDS {
         adversary.round();
     }
-
-    adversary.pause_all_but(adversary.nodes.clone());
-    adversary.cluster.quiesce_and_verify();
+    adversary.group
 }
 
-impl<E: ConsensusEngine> Adversary<E> {
-    /// Leaves the members alone until they have founded their group, which needs all of them.
-    fn wait_for_founding(&mut self) {
-        let end = self.cluster.world.now().plus(ROUND_TIMEOUT);
-        let is_founding = |cluster: &KvCluster<E>| {
-            cluster.world.view().cores().any(|(_, core)| core.consensus().membership().is_none())
-        };
-        while is_founding(&self.cluster) && self.cluster.step(end).is_some() {}
-    }
-
+impl Adversary {
     fn round(&mut self) {
         self.connect_random_majority();
         for (index, node) in self.nodes.clone().into_iter().enumerate() {
@@ -200,29 +169,11 @@ impl<E: ConsensusEngine> Adversary<E> {
 
     /// Holds back all messages, except most of those between the members `connected`.
     fn connect(&mut self, connected: Vec<NodeId>, others: Others) {
-        for &from in &self.nodes {
-            for &to in &self.nodes {
-                let is_open = connected.contains(&from) && connected.contains(&to);
-                let rate = if is_open { self.rates.hold } else { ALL };
-                self.cluster.inject(Fault::Hold { from, to, rate });
-            }
+        self.group.connect(&connected, others);
+        if self.rates.hold > 0 {
+            self.group.hold_all_but(&connected, self.rates.hold);
         }
-
-        let running = match others {
-            Others::Run => self.nodes.clone(),
-            Others::Pause => connected.clone(),
-        };
-        self.pause_all_but(running);
         self.connected = connected;
-    }
-
-    fn pause_all_but(&mut self, running: Vec<NodeId>) {
-        for &node in &self.nodes {
-            self.cluster.inject(Fault::Resume(node));
-            if !running.contains(&node) {
-                self.cluster.inject(Fault::Pause(node, PAUSE));
-            }
-        }
     }
 
     /// Lets the first proposals of a new leader reach one peer, whose replies may be held back. The
@@ -231,11 +182,11 @@ impl<E: ConsensusEngine> Adversary<E> {
         let peer = self.draw(1, &[leader])[0];
         self.connect(vec![leader, peer], Others::Pause);
         if self.rng.chance(500) {
-            self.cluster.inject(Fault::Hold { from: peer, to: leader, rate: ALL });
+            self.group.inject(&Fault::Hold { from: peer, to: leader, rate: ALL });
         }
         let crashes = self.rng.chance(self.rates.restart);
         if crashes {
-            self.cluster.inject(Fault::SlowDisk(leader, MINORITY_TIME));
+            self.group.inject(&Fault::SlowDisk(leader, MINORITY_TIME));
         }
 
         self.run(MINORITY_TIME, &[]);
@@ -260,33 +211,32 @@ impl<E: ConsensusEngine> Adversary<E> {
         let message_rate = self.rng.pick(&[400, ALL]);
         for &from in &self.nodes {
             if self.rng.chance(link_rate) {
-                self.cluster.inject(Fault::Release { from, to: node, rate: message_rate });
+                self.group.simulation.inject(&Fault::Release {
+                    from,
+                    to: node,
+                    rate: message_rate,
+                });
             }
         }
     }
 
     /// Restarts the `victims`, perhaps after a snapshot. All other members are paused meanwhile.
     fn restart(&mut self, victims: Vec<NodeId>) {
-        let connected = self.connected.clone();
-        self.connect(Vec::new(), Others::Pause);
-        self.pause_all_but(victims.clone());
+        note(format_args!("All messages are held back; only {} may run", List(&victims)));
+        self.group.hold_all_but(&[], ALL);
+        self.group.pause_all_but(&victims);
 
-        if self.rng.chance(400) {
+        if self.group.stage >= Stage::Snapshots && self.rng.chance(400) {
             for &node in &victims {
-                let covering = self.cluster.world.view().core(node).expect("it is up").applied();
-                self.cluster.world.submit(node, 0, Request::Snapshot { covering });
+                self.group.request_snapshot(node);
             }
             self.run(SNAPSHOT_TIME, &[]);
         }
 
-        for node in victims {
-            self.cluster.crash(node.0);
-            self.cluster.restart(node.0);
-        }
+        self.group.restart(&victims);
         if self.rng.chance(500) {
             self.run(TIME_ALONE, &[]);
         }
-        self.connected = connected;
     }
 
     fn run_briefly(&mut self) {
@@ -296,9 +246,9 @@ impl<E: ConsensusEngine> Adversary<E> {
 
     /// Runs for `duration`, or until a connected member shows one of the `goals`.
     fn run(&mut self, duration: Duration, goals: &[Change]) -> Option<(NodeId, Change)> {
-        let end = self.cluster.world.now().plus(duration);
+        let end = self.group.after(duration);
         loop {
-            let node = self.cluster.step(end)?;
+            let node = self.group.step(end)?;
             if let Some(change) = self.observe(node)
                 && goals.contains(&change)
                 && self.connected.contains(&node)
@@ -310,7 +260,7 @@ impl<E: ConsensusEngine> Adversary<E> {
 
     /// Returns how the status of `node` has changed, and gives a new role work to do.
     fn observe(&mut self, node: NodeId) -> Option<Change> {
-        let status = self.cluster.world.view().core(node)?.consensus().status();
+        let status = status(node);
         let old = std::mem::replace(&mut self.statuses[usize::from(node.0) - 1], status.clone());
         if status.role == old.role && status.term == old.term {
             let has_committed = status.role == Role::Leader && status.committed > old.committed;
@@ -326,9 +276,7 @@ impl<E: ConsensusEngine> Adversary<E> {
             Role::Leader => {
                 // Replies to this member's earlier terms are most dangerous now.
                 if self.rng.chance(800) {
-                    for &from in &self.nodes {
-                        self.cluster.inject(Fault::Release { from, to: node, rate: ALL });
-                    }
+                    self.group.release(&self.nodes, &[node]);
                 }
                 self.send_requests(node);
                 Some(Change::Wins)
@@ -336,57 +284,15 @@ impl<E: ConsensusEngine> Adversary<E> {
         }
     }
 
-    /// Sends `node` a read and up to two appends, each from a new client.
+    /// Sends `node` a read and up to two commands.
     fn send_requests(&mut self, node: NodeId) {
-        let appends = self.rng.pick(&[0, 1, 1, 2]);
-        for index in 0..=appends {
-            self.requests += 1;
-            let action =
-                if index == 0 { get("a") } else { append("a", format!("[{}]", self.requests)) };
-            let client = self.cluster.world.system.as_mut().add(Box::new(SingleAttempt(node)));
-            self.cluster.submit(client, action);
+        if self.group.stage >= Stage::Reads {
+            self.group.submit(node, Operation::Read);
+        }
+        if self.group.stage >= Stage::Replicate {
+            for _ in 0..self.rng.pick(&[0, 1, 1, 2]) {
+                self.group.submit(node, COMMAND);
+            }
         }
     }
-}
-
-/// A client that asks one member once. It needs no session, and so no earlier command.
-struct SingleAttempt(NodeId);
-
-impl<C: Consensus> Clerk<Node<C>> for SingleAttempt {
-    fn begin(&mut self, action: Invocation) -> Step<Node<C>> {
-        let request = match action {
-            Invocation::Get { key } => Request::query(Query::Get(key.into()).to_bytes()),
-            Invocation::Append { key, value } => {
-                let command = Command::Append(key.into(), value.into());
-                Request::command(sessions::Command::Idempotent(command).to_bytes())
-            }
-            _ => unreachable!("the adversary only reads and appends"),
-        };
-        Step::Send { delay: Duration::ZERO, to: self.0, request }
-    }
-
-    fn on_result(
-        &mut self,
-        action: &Invocation,
-        result: RpcResult<Node<C>>,
-        _: &mut CodeProbes,
-    ) -> Step<Node<C>> {
-        Step::End(match result {
-            RpcResult::Reply(Reply::Done(reply)) => match action {
-                Invocation::Get { .. } => decode(action, &reply.bytes),
-                _ => match sessions::Response::<kvpaxos::Response>::decode(&reply.bytes) {
-                    Some(sessions::Response::Done(response)) => {
-                        decode(action, &response.to_bytes())
-                    }
-                    other => panic!("validity: an append was answered with {other:?}"),
-                },
-            },
-            RpcResult::Reply(Reply::Error(RequestError::OutcomeUnknown)) | RpcResult::Timeout => {
-                OperationResult::UNKNOWN
-            }
-            _ => OperationResult::FAILED,
-        })
-    }
-
-    fn give_up(&mut self) {}
 }

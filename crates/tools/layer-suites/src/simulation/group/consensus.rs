@@ -72,12 +72,6 @@ pub trait Protocol<E: ConsensusEngine> {
     }
 }
 
-impl<E: ConsensusEngine> Protocol<E> for fn(NodeId, &[NodeId]) -> E {
-    fn engine(&self, me: NodeId, members: &[NodeId]) -> E {
-        self(me, members)
-    }
-}
-
 /// Multi-Paxos with the checks of `paxos::core::invariants`.
 pub struct CheckedPaxos {
     params: GroupParams,
