@@ -187,7 +187,8 @@ fn suite_names_broken_guarantee_and_simplest_check() {
         let suite = || layer_suites::check_consensus(&[size], new_engine);
         let message = simulator::panic_message(&format!("{flaw:?}"), suite);
 
-        let is_named = message.starts_with(&format!("Broken rule: {guarantee}")) && message.contains(check);
+        let is_named =
+            message.starts_with(&format!("Broken rule: {guarantee}")) && message.contains(check);
         if !is_named || !message.contains("SYNOD_SEED=") {
             misnamed.push(format!("{flaw:?}: {message}"));
         }

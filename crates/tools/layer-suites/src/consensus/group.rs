@@ -381,8 +381,8 @@ impl Group {
                 .map_err(|reason| Failure::new(rules::PROGRESS, format!("{reason}.")))?;
 
             // A core that only elects need not spread the entries that it creates for itself.
-let end = if self.stage == Stage::Elect { Slot(0) } else { contract.end() };
-for (node, member) in &contract.members {
+            let end = if self.stage == Stage::Elect { Slot(0) } else { contract.end() };
+            for (node, member) in &contract.members {
                 if !member.has_membership {
                     let details = format!("{node} has not output `Output::Membership`.");
                     return Err(Failure::new(rules::MEMBERSHIP, details));
@@ -397,9 +397,11 @@ for (node, member) in &contract.members {
             }
             contract.check_all_answered()
         })?;
-        
-if self.stage == Stage::Elect { return Ok(()); }
-self.simulation.check_quiescent().map_err(|message| Failure::from_message(&message))
+
+        if self.stage == Stage::Elect {
+            return Ok(());
+        }
+        self.simulation.check_quiescent().map_err(|message| Failure::from_message(&message))
     }
 }
 
