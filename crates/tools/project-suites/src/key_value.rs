@@ -69,7 +69,16 @@ impl Store {
         // The first operation opens the connection on which the second one travels.
         let client = self.add_client();
         self.append(client, key);
+        self.begin_append_without_reply(client, servers, key)
+    }
 
+    /// Like [`append_without_reply`](Self::append_without_reply), for an idle client that has used `key` before.
+    pub(crate) fn begin_append_without_reply(
+        &mut self,
+        client: NodeId,
+        servers: &[NodeId],
+        key: &str,
+    ) -> usize {
         self.cut_one_way(servers, &[client]);
         let token = self.draws.token();
         let operation = self.begin(client, append(key, token));

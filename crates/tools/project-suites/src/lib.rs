@@ -30,6 +30,8 @@
 pub mod primary_backup;
 #[cfg(feature = "replicated-store")]
 pub mod replicated_store;
+#[cfg(feature = "sharded-store")]
+pub mod sharded_store;
 
 // The harness
 mod failure;

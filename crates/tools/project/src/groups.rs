@@ -26,9 +26,19 @@ impl Host {
     ///
     /// On a client, or if this server's replica is already open.
     pub fn group(&self, members: &[NodeId]) -> anyhow::Result<Builder> {
+        self.group_with_id(Gid::NONE, members)
+    }
+
+    /// Like [`group`](Self::group), for Synod's sharded layers, whose requests and directories name their
+    /// group. A design of one's own does not need it, and [`group_client`](Self::group_client) cannot reach it.
+    ///
+    /// # Errors
+    ///
+    /// As `group`.
+    pub fn group_with_id(&self, gid: Gid, members: &[NodeId]) -> anyhow::Result<Builder> {
         let builder = paxosrsm::Server::builder(self.id(), self.group_addrs(members))
             .network(self.network())
-            .storage(self.storage("group", Gid::NONE)?)
+            .storage(self.storage("group", gid)?)
             .snapshot_bytes(SNAPSHOT_BYTES)
             .consensus(|me, founders| MultiPaxos::new(me, founders).tuning(crate::short_log()));
         Ok(builder)

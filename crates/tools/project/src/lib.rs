@@ -70,6 +70,8 @@ mod processes;
 mod program;
 #[cfg(feature = "replicated-store")]
 pub mod replicated_store;
+#[cfg(feature = "sharded-store")]
+pub mod sharded_store;
 
 pub use calls::{CALL_TIMEOUT, Request, Requests, Responder, decode, encode};
 pub use host::Host;

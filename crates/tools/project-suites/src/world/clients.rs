@@ -37,6 +37,9 @@ pub(crate) trait Judged: Request<Reply: Clone> + Clone {
 /// A function that draws the next request of a client.
 pub(crate) type Load<Q> = Rc<dyn Fn(&mut Draws) -> Q>;
 
+/// A function that adds what a project knows about an unanswered request to its failure.
+pub(crate) type ExplainTimeout<Q> = Box<dyn Fn(&Q, &mut Failure)>;
+
 /// An operation in the history. Operations begin and end between ticks. So of two that touch at one time,
 /// the one that ends came first.
 pub(crate) struct Entry<Q: Judged> {
@@ -278,6 +281,7 @@ impl<Q: Judged> World<Q> {
         failure.from = entry.start;
         failure.machine_since = entry.start;
         failure.suspects = tokens(&description).into_iter().map(str::to_owned).collect();
+        (self.explain_timeout)(&entry.request, &mut failure);
         self.fail(failure)
     }
 
