@@ -64,5 +64,7 @@ pub use history::{ByteString, Completion, Invocation, Operation, ReturnValue, St
 pub use linearizable::{
     CheckReport, Counterexample, Counts, LimitExceeded, Linearizability, check,
 };
-pub use serializable::{Dependency, Serializability, check_serializable};
+pub use serializable::{
+    Anomaly, Dependency, InvolvedTxn, Serializability, check_serializable, try_check_serializable,
+};
 pub use timeline::{MAX_DISPLAYED_OPERATIONS, timeline};

@@ -55,17 +55,21 @@ pub enum Serializability {
 }
 
 /// A violation of strict serializability.
-pub(crate) struct Anomaly {
-    pub(crate) description: String,
-    /// The transactions involved.
-    pub(crate) txns: Vec<InvolvedTxn>,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Anomaly {
+    /// The text of [`Serializability::Illegal`].
+    pub description: String,
+    /// The transactions involved. Those of a cycle are in its order.
+    pub txns: Vec<InvolvedTxn>,
 }
 
 /// A transaction that is part of an [`Anomaly`].
-pub(crate) struct InvolvedTxn {
-    pub(crate) id: u64,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvolvedTxn {
+    /// The [id](Operation::id) of the transaction.
+    pub id: u64,
     /// Why it must precede the next transaction, if the anomaly is a cycle.
-    pub(crate) dependency: Option<Dependency>,
+    pub dependency: Option<Dependency>,
 }
 
 /// An edge of the dependency graph, in the list of the node that must come first.
@@ -140,7 +144,8 @@ fn parse_element(value: &serde_json::Value) -> Option<Element> {
 /// [`Serializability::Incomplete`].
 #[must_use]
 pub fn check_serializable(history: &[Operation]) -> Serializability {
-    try_check(history).unwrap_or_else(|anomaly| Serializability::Illegal(anomaly.description))
+    try_check_serializable(history)
+        .unwrap_or_else(|anomaly| Serializability::Illegal(anomaly.description))
 }
 
 /// Returns the keys that are written other than by a transaction that appends a unique element.
@@ -172,8 +177,12 @@ fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
     keys
 }
 
-/// Checks like [`check_serializable`], but returns a violation as an error with its transactions.
-pub(crate) fn try_check(history: &[Operation]) -> Result<Serializability, Anomaly> {
+/// Checks like [`check_serializable`], for a caller that explains a violation in its own words.
+///
+/// # Errors
+///
+/// The violation with its transactions, in place of [`Serializability::Illegal`].
+pub fn try_check_serializable(history: &[Operation]) -> Result<Serializability, Anomaly> {
     let txns =
         history.iter().filter(|operation| matches!(operation.action, Invocation::Txn { .. }));
     let skipped_keys = keys_without_lists(history);

@@ -12,7 +12,7 @@ use crate::{
     file::{History, Mark},
     history::{Completion, Invocation, Operation, StepKind, TxnStep, quote},
     linearizable::{CheckReport, Counterexample, Linearizability},
-    serializable::{Anomaly, Serializability, try_check},
+    serializable::{Anomaly, Serializability, try_check_serializable},
 };
 
 /// Maximum number of operations on a page. Those closest to the violation are kept, or else the
@@ -95,7 +95,7 @@ fn page_data(history: &History, report: &CheckReport) -> Value {
     if let Linearizability::Illegal(violation) = &report.linearizability {
         violations.push(Violation::of_key(violation));
     }
-    let serializability = match try_check(&history.operations) {
+    let serializability = match try_check_serializable(&history.operations) {
         Ok(verdict) => verdict,
         Err(anomaly) => {
             violations.push(Violation::of_txns(&anomaly, &history.operations));

@@ -32,6 +32,8 @@ pub mod primary_backup;
 pub mod replicated_store;
 #[cfg(feature = "sharded-store")]
 pub mod sharded_store;
+#[cfg(feature = "transactions")]
+pub mod transactions;
 
 // The harness
 mod failure;

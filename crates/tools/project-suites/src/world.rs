@@ -22,7 +22,7 @@ use protocol::{NodeId, Rng};
 use tokio::runtime::{Builder, Runtime};
 use virtual_hardware::{clock, disk::Volume, network::HashedNetwork};
 
-pub(crate) use clients::{Entry, ExplainTimeout, Judged, Load, Task};
+pub(crate) use clients::{Entry, Judged, Load, Task};
 
 use crate::{
     failure::Failure,
@@ -51,7 +51,7 @@ pub(crate) const fn millis(count: u64) -> Duration {
 /// The servers and clients of a design that performs requests of the type `Q`.
 pub(crate) struct World<Q: Judged> {
     pub(crate) draws: Draws,
-    pub(crate) explain_timeout: ExplainTimeout<Q>,
+    pub(crate) explain_timeout: clients::ExplainTimeout<Q>,
     program: Arc<Program<Q>>,
     now: Duration,
     machines: BTreeMap<NodeId, Machine>,
@@ -80,7 +80,7 @@ impl<Q: Judged> World<Q> {
         let servers = program.servers.clone();
         let mut world = Self {
             draws: Draws::new(Rng::new(seed)),
-            explain_timeout: Box::new(|_, _| {}),
+            explain_timeout: Box::new(Q::explain_timeout),
             program: Arc::new(program),
             now: Duration::ZERO,
             machines: BTreeMap::new(),

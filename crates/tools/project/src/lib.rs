@@ -72,6 +72,8 @@ mod program;
 pub mod replicated_store;
 #[cfg(feature = "sharded-store")]
 pub mod sharded_store;
+#[cfg(feature = "transactions")]
+pub mod transactions;
 
 pub use calls::{CALL_TIMEOUT, Request, Requests, Responder, decode, encode};
 pub use host::Host;

@@ -120,8 +120,8 @@ impl Operator {
     /// Lets the failure of an unanswered operation say where its key belongs.
     fn explain_timeouts(&self, world: &mut Store, requirement: Option<Requirement>) {
         let map = self.map.clone();
-        world.explain_timeout = Box::new(move |operation: &Operation, failure: &mut Failure| {
-            failure.evidence.push(describe_key(&map, operation.key()));
+        world.explain_timeout = Box::new(move |_, delayed, failure| {
+            failure.evidence.push(describe_key(&map, delayed.request.key()));
             if let Some(Requirement { rule, advice }) = requirement {
                 rule.clone_into(&mut failure.rule);
                 failure.evidence.push(advice.to_owned());

@@ -32,13 +32,16 @@ pub(crate) trait Judged: Request<Reply: Clone> + Clone {
 
     /// Checks that a correct store could have returned these results.
     fn check(history: &[Entry<Self>]) -> Result<(), Failure>;
+
+    /// The [`ExplainTimeout`] with which a run begins.
+    fn explain_timeout(_world: &World<Self>, _delayed: &Entry<Self>, _failure: &mut Failure) {}
 }
 
 /// A function that draws the next request of a client.
 pub(crate) type Load<Q> = Rc<dyn Fn(&mut Draws) -> Q>;
 
-/// A function that adds what a project knows about an unanswered request to its failure.
-pub(crate) type ExplainTimeout<Q> = Box<dyn Fn(&Q, &mut Failure)>;
+/// A function that adds to the failure of an unanswered operation what it may be waiting for.
+pub(crate) type ExplainTimeout<Q> = Box<dyn Fn(&World<Q>, &Entry<Q>, &mut Failure)>;
 
 /// An operation in the history. Operations begin and end between ticks. So of two that touch at one time,
 /// the one that ends came first.
@@ -281,7 +284,7 @@ impl<Q: Judged> World<Q> {
         failure.from = entry.start;
         failure.machine_since = entry.start;
         failure.suspects = tokens(&description).into_iter().map(str::to_owned).collect();
-        (self.explain_timeout)(&entry.request, &mut failure);
+        (self.explain_timeout)(self, entry, &mut failure);
         self.fail(failure)
     }
 

@@ -298,6 +298,12 @@ impl<Q: Judged> World<Q> {
         }
     }
 
+    /// Returns whether a machine is neither down nor paused.
+    pub(crate) fn is_running(&self, id: NodeId) -> bool {
+        let machine = &self.machines[&id];
+        machine.runtime.is_some() && !machine.is_paused
+    }
+
     /// Describes the faults that are in force.
     pub(super) fn describe_faults(&self) -> String {
         let mut faults = self.links.reasons.clone();

@@ -9,75 +9,71 @@ mod verdict;
 use shell::Shell;
 use verdict::Judge;
 
-const fn judge(design: &'static str) -> Judge {
-    Judge::new(env!("CARGO_BIN_EXE_judge-sharded-store"), design)
-}
-
 #[test]
 fn solution_passes_fixed_shards() {
-    judge("solution").assert_passes_stage(1);
+    Judge::new("solution").assert_passes_stage(1);
 }
 
 #[test]
 fn solution_passes_joins_and_leaves() {
-    judge("solution").assert_passes_stage(2);
+    Judge::new("solution").assert_passes_stage(2);
 }
 
 #[test]
 fn solution_passes_retries_across_a_move() {
-    judge("solution").assert_passes_stage(3);
+    Judge::new("solution").assert_passes_stage(3);
 }
 
 #[test]
 fn solution_passes_other_shards_keep_serving() {
-    judge("solution").assert_passes_stage(4);
+    Judge::new("solution").assert_passes_stage(4);
 }
 
 #[test]
 fn solution_passes_old_copies_go() {
-    judge("solution").assert_passes_stage(5);
+    Judge::new("solution").assert_passes_stage(5);
 }
 
 #[test]
 fn solution_passes_crashes_within_a_move() {
-    judge("solution").assert_passes_stage(6);
+    Judge::new("solution").assert_passes_stage(6);
 }
 
 #[test]
 fn solution_passes_random_faults() {
-    judge("solution").assert_passes_stage(7);
+    Judge::new("solution").assert_passes_stage(7);
 }
 
 #[test]
 fn starter_fails_the_first_stage() {
-    judge("starter").assert_fails(1, "write `execute`");
+    Judge::new("starter").assert_fails(1, "write `execute`");
 }
 
 #[test]
 fn design_that_sends_all_keys_to_one_group_is_told_so() {
-    judge("one-group")
+    Judge::new("one-group")
         .assert_fails(1, "a group must serve its own shards without the other groups");
-    judge("one-group").assert_fails(1, "The key 1a is in shard 1, which group 2 (n4, n5, n6) owns");
+    Judge::new("one-group").assert_fails(1, "The key 1a is in shard 1, which group 2 (n4, n5, n6) owns");
 }
 
 #[test]
 #[ignore = "long"]
 fn shardkv_passes_all_stages() {
-    judge("synod").assert_passes();
+    Judge::new("synod").assert_passes();
 }
 
 #[test]
 #[ignore = "long"]
 fn seed_repeats_its_run() {
-    judge("solution").assert_seed_repeats_its_run();
-    judge("synod").assert_seed_repeats_its_run();
+    Judge::new("solution").assert_seed_repeats_its_run();
+    Judge::new("synod").assert_seed_repeats_its_run();
 }
 
 #[test]
 #[ignore = "long"]
 fn real_processes_keep_a_value_through_a_move_and_kills() {
     for design in ["solution", "synod"] {
-        let mut shell = Shell::start(env!("CARGO_BIN_EXE_node-sharded-store"), design);
+        let mut shell = Shell::start(design);
         shell.expect("put 0a hello", "ok");
         shell.expect("map", "group 1 (n1, n2, n3) owns the shards [0, 3, 6]");
         shell.expect("move 0 1", "error: ");
