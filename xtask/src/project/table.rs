@@ -74,7 +74,7 @@ pub(crate) const PROJECTS: [Project; 5] = [
     Project {
         name: "consensus",
         chapter: "5, its last stages after 6",
-        summary: "a consensus protocol, on which the whole store then runs",
+        summary: "a consensus protocol, on which the stores then run",
         runs_on: &["wal", "paxosrsm"],
         crates: &[with("layer-suites", &["paxosrsm"]), plain("paxosrsm"), plain("protocol")],
         libraries: &[plain("bytes"), with("serde", &["derive"]), with("tracing", &["std"])],
@@ -82,7 +82,7 @@ pub(crate) const PROJECTS: [Project; 5] = [
         node_dependencies: &[Dependency { has_default_features: false, ..plain("synod") }],
         judge_main: "layer_suites::judge_consensus(my_consensus::MyDesign::new)",
         node_main: r#"synod::main_with(synod::Parts::default().consensus("mine", my_consensus::MyDesign::new))"#,
-        node_arguments: &["demo"],
+        node_arguments: &["demo", "--store", "kv"],
     },
     Project {
         name: "replicated-store",
