@@ -7,6 +7,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use layer_suites::simulation::{
+    group::consensus::Protocol,
     kv::{self, KvStore},
     random_runs,
     sim_cluster::StoreParams,
@@ -192,6 +193,15 @@ fn engine(me: NodeId, members: &[NodeId]) -> ErraticEngine {
     ErraticEngine(multi_paxos(me, members))
 }
 
+/// The erratic core, without checks from the inside.
+struct Unchecked;
+
+impl Protocol<ErraticEngine> for Unchecked {
+    fn engine(&self, me: NodeId, members: &[NodeId]) -> ErraticEngine {
+        engine(me, members)
+    }
+}
+
 #[derive(Debug)]
 struct ErraticParams(kv::Params);
 
@@ -203,7 +213,7 @@ impl StoreParams for ErraticParams {
     }
 
     fn store(&self, plan: &FaultPlan) -> Self::Store {
-        KvStore::new(self.0.clone(), Box::new(engine as fn(_, &[NodeId]) -> _), plan)
+        KvStore::new(self.0.clone(), Box::new(Unchecked), plan)
     }
 }
 

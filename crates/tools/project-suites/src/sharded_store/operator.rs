@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, pin::Pin, sync::OnceLock, time::Duration};
 
 use project::{
-    Host, Operation,
+    Host,
     sharded_store::{GROUPS, members, shard_of, shardmaster_client},
 };
 use protocol::{Gid, NodeId};

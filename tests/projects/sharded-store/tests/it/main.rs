@@ -53,7 +53,8 @@ fn starter_fails_the_first_stage() {
 fn design_that_sends_all_keys_to_one_group_is_told_so() {
     Judge::new("one-group")
         .assert_fails(1, "a group must serve its own shards without the other groups");
-    Judge::new("one-group").assert_fails(1, "The key 1a is in shard 1, which group 2 (n4, n5, n6) owns");
+    Judge::new("one-group")
+        .assert_fails(1, "The key 1a is in shard 1, which group 2 (n4, n5, n6) owns");
 }
 
 #[test]
