@@ -45,13 +45,13 @@ impl Service {
 
 /// What has written a data directory. Nothing else can read its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub(crate) struct Writer {
     pub(crate) service: Service,
     pub(crate) parts: PartNames,
 }
 
-impl Owner {
-    /// Returns the owner of the directories that `service` writes when it runs on `parts`.
+impl Writer {
+    /// Returns the writer of the directories that `service` writes when it runs on `parts`.
     pub(crate) fn new(service: Service, parts: &Parts) -> Self {
         let mut parts = parts.names.clone();
         if !service.uses_consensus() {
@@ -60,7 +60,7 @@ impl Owner {
         Self { service, parts }
     }
 
-    /// Returns the owner of the log in `dir`, or `None` before its first start.
+    /// Returns the writer of the log in `dir`, or `None` before its first start.
     pub(crate) fn of(dir: &Path) -> Result<Option<Self>, CliError> {
         if let Some((_, group)) = data_dir::replica_of_start(dir) {
             let service = match group {
@@ -81,12 +81,12 @@ impl Owner {
         }
         wal::directory::check_versions(&wal::RealDisk::read_only(dir))?;
         let bytes = fs::read(&path).context(format!("cannot read {}", path.display()))?;
-        let Some(owner) = Self::parse(&String::from_utf8_lossy(&bytes)) else {
+        let Some(writer) = Self::parse(&String::from_utf8_lossy(&bytes)) else {
             let hint = "remove it, and start the node with its usual line";
             let message = format!("{} is corrupt: {hint}", path.display());
             return Err(CliError::new(Exit::Storage, message));
         };
-        Ok(Some(owner))
+        Ok(Some(writer))
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -122,7 +122,7 @@ impl Owner {
         Err(CliError::new(Exit::Environment, message))
     }
 
-    /// Writes the names of the service and its parts into `dir`, unless it has an owner.
+    /// Writes the names of the service and its parts into `dir`, unless it has a writer.
     pub(crate) fn claim(&self, dir: &Path) -> Result<(), CliError> {
         let path = dir.join(SERVICE_FILE);
         if path.exists() {

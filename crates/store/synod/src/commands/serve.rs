@@ -32,7 +32,7 @@ use crate::{
     monitor,
     parts::{Parts, ReplicatedLayer},
     security,
-    service::{Owner, Service},
+    service::{Service, Writer},
     signals::Signals,
 };
 
@@ -260,7 +260,7 @@ impl Role {
 struct StartingNode<'a> {
     flags: &'a NodeFlags,
     role: Role,
-    owner: Owner,
+    writer: Writer,
     /// The subdirectories of a node with `--groups`. They come before `dir`, so that a failed start
     /// removes the new ones first.
     group_dirs: Option<GroupDirs>,
@@ -283,7 +283,7 @@ impl StartingNode<'_> {
         if let Some(group_dirs) = &mut self.group_dirs {
             group_dirs.keep(&self.dir)?;
         }
-        self.owner.claim(&self.dir.path)?;
+        self.writer.claim(&self.dir.path)?;
         self.dir.keep();
         Ok(())
     }
@@ -297,8 +297,8 @@ impl NodeFlags {
         listen: &Addr,
         parts: &Parts,
     ) -> Result<(StartingNode<'_>, NodeStorage), CliError> {
-        let owner = Owner::new(role.service, parts);
-        let mut dir = self.lock_dir(&owner, listen)?;
+        let writer = Writer::new(role.service, parts);
+        let mut dir = self.lock_dir(&writer, listen)?;
 
         // A wrong directory is reported below, in preference to a busy port.
         let is_right_dir =
@@ -312,7 +312,7 @@ impl NodeFlags {
         }
         let mut storage = parts.open_storage(dir.disk.clone(), role.id, Gid::NONE)?;
         storage.quota_bytes = role.quota_bytes;
-        Ok((StartingNode { flags: self, role, owner, group_dirs: None, dir }, storage))
+        Ok((StartingNode { flags: self, role, writer, group_dirs: None, dir }, storage))
     }
 
     /// Opens the storage of each of the role's groups, and creates it for a new group.
@@ -322,8 +322,8 @@ impl NodeFlags {
         listen: &Addr,
         parts: &Parts,
     ) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
-        let owner = Owner::new(role.service, parts);
-        let dir = self.lock_dir(&owner, listen)?;
+        let writer = Writer::new(role.service, parts);
+        let dir = self.lock_dir(&writer, listen)?;
         let mut group_dirs = if self.bootstrap {
             GroupDirs::of_new_node(&dir, role.id)?
         } else {
@@ -335,16 +335,19 @@ impl NodeFlags {
         for storage in &mut storages {
             storage.quota_bytes = role.quota_bytes;
         }
-        Ok((StartingNode { flags: self, role, owner, group_dirs: Some(group_dirs), dir }, storages))
+        Ok((
+            StartingNode { flags: self, role, writer, group_dirs: Some(group_dirs), dir },
+            storages,
+        ))
     }
 
     /// Checks the flags, and locks the data directory. Creates it first if `--bootstrap` is set.
-    fn lock_dir(&self, owner: &Owner, listen: &Addr) -> Result<DataDir, CliError> {
+    fn lock_dir(&self, writer: &Writer, listen: &Addr) -> Result<DataDir, CliError> {
         let Some(data) = &self.data else {
             return Err(CliError::usage("--data is missing: pass the node's data directory"));
         };
         security::check_listen(listen)?;
-        owner.check_may_use(data)?;
+        writer.check_may_use(data)?;
         if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }
     }
 
@@ -405,10 +408,10 @@ impl NodeFlags {
 
         // Any other error is one of the disk.
         let data = self.data.clone().unwrap_or_default();
-        let owner = Owner::of(&data).unwrap_or_default();
+        let writer = Writer::of(&data).unwrap_or_default();
         let hint = if crate::error::is_disk_full(error.kind()) {
             "nothing acknowledged is lost; make space and start the node again"
-        } else if owner.is_some_and(|owner| owner.parts.log.is_some()) {
+        } else if writer.is_some_and(|writer| writer.parts.log.is_some()) {
             "it may lack acknowledged writes; start the node only from its original files"
         } else {
             "it may lack acknowledged writes; check it with `synod wal verify`, and start the node \

@@ -27,7 +27,7 @@ use crate::{
     error::{CliError, Exit},
     flags::Format,
     group_dirs, output,
-    service::{Owner, Service},
+    service::{Service, Writer},
 };
 
 /// The length at which `dump` cuts off a printed record, except in JSON output.
@@ -107,8 +107,8 @@ pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
 
 /// Fails if a program with another log has written `dir`.
 fn check_log_is_built_in(dir: &Path) -> Result<(), CliError> {
-    if let Ok(Some(owner)) = Owner::of(dir)
-        && let Some(log) = owner.parts.log
+    if let Ok(Some(writer)) = Writer::of(dir)
+        && let Some(log) = writer.parts.log
     {
         let message = format!(
             "`wal` reads only Synod's own log, but {} was written with the log {log}: use the tools \
@@ -190,8 +190,8 @@ fn replica_hint(dir: &Path) -> Option<String> {
 /// Returns the service whose records are in `dir`, if that is known. Returns `None` for the records of
 /// another consensus core, which only that core can decode.
 fn decodable_service(dir: &Path) -> Option<Service> {
-    let owner = Owner::of(dir).unwrap_or_default()?;
-    owner.parts.consensus.is_none().then_some(owner.service)
+    let writer = Writer::of(dir).unwrap_or_default()?;
+    writer.parts.consensus.is_none().then_some(writer.service)
 }
 
 /// Rebuilds a primary/backup server from its records. Returns `None` if they are not such records.
@@ -205,8 +205,8 @@ fn replay_pb_server(recovered: Recovered) -> Option<pbservice::Replica> {
 
 /// Prints the keys and values of a primary/backup server's log as JSON Lines.
 fn export(dir: &Path) -> Result<(), CliError> {
-    let owner = Owner::of(dir).unwrap_or_default();
-    if owner.is_some_and(|owner| owner.service.uses_consensus()) || data_dir::is_of_start(dir) {
+    let writer = Writer::of(dir).unwrap_or_default();
+    if writer.is_some_and(|writer| writer.service.uses_consensus()) || data_dir::is_of_start(dir) {
         let message = "holds no primary/backup server: to copy a running store, use `synod backup`";
         return Err(CliError::new(Exit::Environment, format!("{} {message}", dir.display())));
     }
@@ -308,7 +308,7 @@ fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, Str
         }
         // A service creates the file before its first record.
         Ok(file) if file.exists() || !report.has_had_records() => return Ok(file),
-        Ok(file) if matches!(Owner::of(dir), Ok(None)) => return Ok(file),
+        Ok(file) if matches!(Writer::of(dir), Ok(None)) => return Ok(file),
         Ok(_) => "is missing",
     };
     let hint =
@@ -334,7 +334,7 @@ fn check_small_files(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<
     let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
     match read_cluster_file(dir, report) {
         Ok(file) => {
-            let damage = Owner::of(dir)
+            let damage = Writer::of(dir)
                 .err()
                 .map(|error| Damage { file: SERVICE_FILE.to_owned(), message: error.message });
             (store.with_cluster_file(Arc::new(file)), damage)
