@@ -73,9 +73,9 @@ impl Judged for Transaction {
 
 /// A token that a transaction adds to a key.
 #[derive(Clone, Copy)]
-pub(super) struct Write<'a> {
+struct Write<'a> {
     key: &'a str,
-    pub(super) token: &'a str,
+    token: &'a str,
 }
 
 /// A value that a committed transaction has found, with a get or with a condition.
@@ -88,7 +88,7 @@ struct Read<'a> {
 }
 
 /// Returns the writes of a transaction, whether or not it has committed.
-pub(super) fn writes(txn: &Txn) -> impl Iterator<Item = Write<'_>> {
+fn writes(txn: &Txn) -> impl Iterator<Item = Write<'_>> {
     txn.request.operations.iter().filter_map(write_of)
 }
 

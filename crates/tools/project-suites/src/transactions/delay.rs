@@ -1,10 +1,14 @@
 //! The words for a transaction that has no answer in time.
 
-use project::transactions::{GROUPS, Transaction};
+use project::{
+    Operation,
+    transactions::{GROUPS, Transaction},
+};
 
-use super::{check::writes, steps::Store};
+use super::steps::Store;
 use crate::{
     failure::Failure,
+    token::tokens,
     world::{Entry, names},
 };
 
@@ -55,7 +59,8 @@ pub(super) fn explain(world: &Store, delayed: &Entry<Transaction>, failure: &mut
     failure.evidence.push(conclusion);
     for entry in shown.into_iter().rev() {
         failure.evidence.push(entry.line(&[]));
-        failure.suspects.extend(writes(entry).map(|write| write.token.to_owned()));
+        let values = entry.request.operations.iter().filter_map(Operation::written);
+        failure.suspects.extend(values.filter_map(|value| tokens(value).pop()).map(str::to_owned));
         failure.from = failure.from.min(entry.start);
     }
 }

@@ -91,7 +91,10 @@ impl<'a> History<'a> {
         let mut txns = vec![writer, read.txn];
         let mut conclusion = format!("{} has {token} more than once.", read.key);
 
-        let repeats_token = |operation: &Operation| matches!(operation, Operation::Put { value, .. } if value.contains(token) && value != token);
+        let repeats_token = |operation: &Operation| match operation {
+            Operation::Put { value, .. } => value.contains(token) && value != token,
+            _ => false,
+        };
         if let Some(put) =
             self.txns.iter().find(|txn| txn.request.operations.iter().any(repeats_token))
         {
