@@ -201,7 +201,7 @@ pub(crate) enum DecodedHeader {
     Valid(SegmentHeader),
     /// The header is unwritten, torn or corrupt.
     Invalid,
-    /// The magic bytes match, but the format version is unsupported.
+    /// The magic bytes and the checksum match, but the format version is unsupported.
     UnknownVersion(u32),
 }
 
@@ -237,16 +237,13 @@ impl SegmentHeader {
 
     pub(crate) fn decode(bytes: &[u8]) -> DecodedHeader {
         let Some(bytes) = bytes.get(..SEGMENT_HEADER_LEN) else { return DecodedHeader::Invalid };
-        if bytes[..8] != MAGIC {
+        // A crash may leave any version in a torn header, so only the checksum makes it count.
+        if bytes[..8] != MAGIC || u32_at(bytes, 12) != header_crc(bytes) {
             return DecodedHeader::Invalid;
         }
-        // Magic and version share a sector, so a torn header never shows a wrong version.
         let version = u32_at(bytes, 8);
         if version != VERSION {
             return DecodedHeader::UnknownVersion(version);
-        }
-        if u32_at(bytes, 12) != header_crc(bytes) {
-            return DecodedHeader::Invalid;
         }
 
         DecodedHeader::Valid(Self {

@@ -106,13 +106,14 @@ fn bit_flip_anywhere_invalidates_segment_header() {
     assert!(
         matches!(SegmentHeader::decode(&bytes), DecodedHeader::Valid(decoded) if decoded == header)
     );
-    // Bytes 8..12 hold the version, which is tested below.
-    for byte in (0..SEGMENT_HEADER_LEN).filter(|byte| !(8..12).contains(byte)) {
+    for byte in 0..SEGMENT_HEADER_LEN {
         let mut corrupted = bytes.clone();
         corrupted[byte] ^= 0x10;
         assert!(matches!(SegmentHeader::decode(&corrupted), DecodedHeader::Invalid), "byte {byte}");
     }
     let mut newer = bytes;
     newer[8] = 9;
+    let checksum = super::header_crc(&newer);
+    super::write_field(&mut newer, 12, &checksum.to_le_bytes());
     assert!(matches!(SegmentHeader::decode(&newer), DecodedHeader::UnknownVersion(9)));
 }

@@ -3,6 +3,7 @@
 //! Opening a directory writes to it, and an unreadable snapshot is replaced. Either could destroy what a
 //! later release has written.
 
+use crate::format::{DecodedHeader, SegmentHeader};
 use crate::production::identity::{self, IDENTITY_FILE};
 use crate::production::snapshots;
 use crate::{Disk, OpenError, format};
@@ -18,9 +19,10 @@ pub fn check_versions(disk: &dyn Disk) -> Result<(), OpenError> {
     for file in disk.list().map_err(OpenError::io(&dir, "list the files"))? {
         // Another format may name its snapshots differently.
         let is_snapshot = file.starts_with("snap-") && !file.ends_with(".tmp");
+        let is_segment = format::segment_number(&file).is_some();
         let (magic, supported) = if file == IDENTITY_FILE {
             (identity::MAGIC, identity::VERSION)
-        } else if format::segment_number(&file).is_some() {
+        } else if is_segment {
             (format::MAGIC, format::VERSION)
         } else if is_snapshot {
             (snapshots::MAGIC, snapshots::VERSION)
@@ -36,9 +38,19 @@ pub fn check_versions(disk: &dyn Disk) -> Result<(), OpenError> {
         if is_snapshot && snapshots::verify_checksum(disk, &file).is_err() {
             continue;
         }
+        // A segment's header is written in place, so a crash can tear it.
+        if is_segment && !has_intact_header(disk, &file) {
+            continue;
+        }
         return Err(OpenError::UnknownVersion { dir, file, found, supported });
     }
     Ok(())
+}
+
+fn has_intact_header(disk: &dyn Disk, segment: &str) -> bool {
+    let mut bytes = vec![0; format::SEGMENT_HEADER_LEN];
+    let is_read = disk.open(segment).and_then(|file| file.read_at(0, &mut bytes)).is_ok();
+    is_read && !matches!(SegmentHeader::decode(&bytes), DecodedHeader::Invalid)
 }
 
 /// Returns the version that follows `magic` at the start of a file.

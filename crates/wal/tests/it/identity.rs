@@ -97,8 +97,23 @@ fn segment_of_other_node_or_version_is_rejected() {
     let mut newer = intact;
     // The format version is at byte 8.
     newer[8] = 9;
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&newer[..12]), &newer[16..4096]);
+    newer[12..16].copy_from_slice(&checksum.to_le_bytes());
     fs::write(own.path().join(segment), newer).unwrap();
     assert!(matches!(open_error(own.path()), OpenError::UnknownVersion { found: 9, .. }));
+}
+
+/// A crash may leave any content in the header of the segment that the writer was about to begin.
+#[test]
+fn torn_version_of_a_new_segment_is_no_newer_format() {
+    let dir = tempfile::tempdir().unwrap();
+    init_dir(dir.path(), DISK, NODE, &Config::small()).unwrap();
+
+    let mut torn = fs::read(dir.path().join("wal-000000000001")).unwrap();
+    torn[8] = 9;
+    fs::write(dir.path().join("wal-000000000002"), torn).unwrap();
+    wal::directory::check_versions(&RealDisk::read_only(dir.path())).unwrap();
+    FileLog::open_dir(dir.path(), NODE, Config::small()).unwrap();
 }
 
 #[test]

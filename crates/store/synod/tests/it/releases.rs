@@ -77,6 +77,9 @@ fn raise_version(dir: &Path, prefix: &str, offset: usize) -> u8 {
     if prefix.ends_with("snap-") {
         let (body, trailer) = bytes.split_last_chunk_mut::<12>().unwrap();
         trailer[8..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
+    } else if prefix.ends_with("wal-") {
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..4096]);
+        bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
     } else if prefix.ends_with("cluster") {
         let (checksum, body) = bytes.split_first_chunk_mut().unwrap();
         *checksum = crc32c::crc32c(body).to_le_bytes();
