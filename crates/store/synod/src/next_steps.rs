@@ -47,8 +47,8 @@ pub const NEXT_STEPS: &[NextStep] = &[
         specific: "start it without --bootstrap",
     },
     NextStep {
-        general: "verify the log, and replace the node",
-        specific: "run `synod wal verify`, and replace the node",
+        general: "nothing was changed: verify the log",
+        specific: "nothing was changed: run `synod wal verify`",
     },
     // viewservice
     NextStep {

@@ -5,8 +5,8 @@ use std::{fs, os::unix::fs::FileExt};
 use process_cluster::Topology;
 
 use crate::harness::{
-    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, NODES, TestCluster, assert_fails, json_lines, stdout,
-    wait_until,
+    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_STORAGE, NODES, TestCluster, assert_fails,
+    json_lines, stdout, wait_until,
 };
 use crate::sharded::start_two_groups_of;
 use crate::snapshots::{install_snapshot, take_snapshot};
@@ -91,6 +91,8 @@ fn verify_distinguishes_corruption_from_torn_tail() {
     let output = store.run(&format!("{verify} -o json"));
     assert_fails(&output, EXIT_CHECK_FAILED, "is corrupt");
     assert_eq!(json_lines(&stdout(&output))[0]["verdict"], "corrupt");
+    let serve = format!("{} --data {data:?}", store.arguments(NODES[0]));
+    assert_fails(&store.run(&serve), EXIT_STORAGE, "run `synod wal verify`");
 
     // Damage to the last record is only a torn tail.
     file.write_all_at(&intact, 0).unwrap();
