@@ -5,6 +5,9 @@
 
 use protocol::Rng;
 
+/// A token that no client writes.
+pub(crate) const UNWRITTEN_TOKEN: &str = "<0>";
+
 /// The most tokens that a value can have and still be shown in full.
 const MAX_SHOWN_TOKENS: usize = 8;
 /// The number of tokens at the end of a longer value that are shown.

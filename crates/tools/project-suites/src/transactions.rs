@@ -17,6 +17,7 @@ use project::transactions::{Design, GROUPS, Transaction, program};
 use crate::{
     judge::{self, Stage, test_of},
     key_value::{CLIENTS, append, get, put},
+    token::UNWRITTEN_TOKEN,
     world::{millis, seconds},
 };
 use steps::{
@@ -61,6 +62,7 @@ const STAGES: &[Stage<Transaction>] = &[
         title: "a crashed client leaves no key locked",
         tests: &[
             test_of!(clients_crash_at_every_step, seeds: 2),
+            test_of!(clients_with_a_false_condition_crash_at_every_step, seeds: 2),
             test_of!(clients_crash_while_they_reach_only_two_groups, seeds: 3),
             test_of!(clients_crash_while_a_group_is_cut_off, seeds: 2),
             test_of!(clients_crash_together_with_all_servers, seeds: 2),
@@ -328,6 +330,19 @@ fn clients_crash_at_every_step(world: &mut Store) {
     let sets = world.begin_staggered(&clients);
     world.crash(&clients);
     world.read_and_write(&others, sets);
+    world.finish();
+}
+
+fn clients_with_a_false_condition_crash_at_every_step(world: &mut Store) {
+    let others = world.add_clients(CLIENTS);
+    for group in ALL_GROUPS {
+        let clients = world.add_staggered_clients();
+        let sets = world.begin_staggered_with(&clients, |set| {
+            vec![condition(&key(group, set), Some(UNWRITTEN_TOKEN.to_owned()))]
+        });
+        world.crash(&clients);
+        world.read_and_write(&others, sets);
+    }
     world.finish();
 }
 

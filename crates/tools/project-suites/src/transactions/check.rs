@@ -4,6 +4,9 @@
 //! is strictly serializable, if a condition that has held counts as a read. This file checks what that checker
 //! cannot see: the form of each result, and the reason for each refusal. `check/anomaly.rs` has the words for
 //! what the checker finds.
+//!
+//! Two things pass although they may be wrong, because a transaction without an answer may or may not have taken
+//! effect. Such a transaction excuses a refusal. And its own conditions count only if they can never have held.
 
 mod anomaly;
 
@@ -21,7 +24,7 @@ use serde_json::json;
 use super::{delay, steps::Store};
 use crate::{
     failure::Failure,
-    token::{abbreviate, tokens},
+    token::{UNWRITTEN_TOKEN, abbreviate, tokens},
     world::{Entry, Judged},
 };
 
@@ -50,6 +53,10 @@ impl Judged for Transaction {
 
     fn check(history: &[Txn]) -> Result<(), Failure> {
         if let Some(finding) = history.iter().find_map(find_malformed_result) {
+            return Err(finding.into_failure());
+        }
+
+        if let Some(finding) = history.iter().find_map(|txn| find_impossible_commit(history, txn)) {
             return Err(finding.into_failure());
         }
 
@@ -85,6 +92,12 @@ struct Read<'a> {
     tokens: Vec<&'a str>,
     /// The index of the get among the operations, or `None` for a condition.
     operation: Option<usize>,
+}
+
+impl Read<'_> {
+    fn has(&self, write: Write<'_>) -> bool {
+        self.key == write.key && self.tokens.contains(&write.token)
+    }
 }
 
 /// Returns the writes of a transaction, whether or not it has committed.
@@ -217,6 +230,26 @@ fn find_malformed_result(txn: &Txn) -> Option<Finding<'_>> {
         ));
     }
     None
+}
+
+/// Finds that a transaction has taken effect, although one of its conditions can never have held.
+fn find_impossible_commit<'a>(history: &'a [Txn], txn: &'a Txn) -> Option<Finding<'a>> {
+    let is_impossible =
+        |condition: &&Condition| condition.value.as_deref() == Some(UNWRITTEN_TOKEN);
+    let key = &txn.request.conditions.iter().find(is_impossible)?.key;
+
+    let witness = if matches!(txn.result(), Some(Outcome::Committed(_))) {
+        txn
+    } else {
+        let has_its_write = |read: &Read<'_>| writes(txn).any(|write| read.has(write));
+        history.iter().flat_map(reads).find(has_its_write)?.txn
+    };
+    let conclusion = format!(
+        "The transaction has taken effect, although {key} has never had the value {UNWRITTEN_TOKEN}. Whoever ends \
+         a transaction must know the votes of all its groups."
+    );
+    let rule = "a transaction may commit only if all its conditions hold";
+    Some(Finding::new(rule, &[txn, witness], conclusion))
 }
 
 /// Finds that a transaction was refused, although each condition has held from its start to its answer.

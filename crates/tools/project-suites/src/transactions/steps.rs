@@ -119,6 +119,15 @@ impl Store {
     /// Has each idle client begin a transaction on a new set, one client after the other. In the end the first
     /// transaction is about done, and the last one has just begun. Returns the sets.
     pub(super) fn begin_staggered(&mut self, clients: &[NodeId]) -> Range<usize> {
+        self.begin_staggered_with(clients, |_| Vec::new())
+    }
+
+    /// Like [`begin_staggered`](Self::begin_staggered), but the transaction on each set has these `conditions`.
+    pub(super) fn begin_staggered_with(
+        &mut self,
+        clients: &[NodeId],
+        conditions: impl Fn(usize) -> Vec<Condition>,
+    ) -> Range<usize> {
         // Measure how long this design takes. It may go on for a while after it has answered.
         let probe_start = self.now();
         let probe = self.transaction_across_groups(self.unused_sets(1).start);
@@ -129,7 +138,8 @@ impl Store {
         let sets = self.unused_sets(clients.len());
         let mut next_start = self.now();
         for (&client, set) in clients.iter().zip(sets.clone()) {
-            let transaction = self.transaction_across_groups(set);
+            let transaction =
+                Transaction { conditions: conditions(set), ..self.transaction_across_groups(set) };
             self.begin(client, transaction);
             next_start += interval;
             self.pass(next_start.saturating_sub(self.now()));

@@ -41,10 +41,6 @@ pub(super) fn explain<'a>(txns: &'a [Txn], anomaly: &Anomaly) -> Finding<'a> {
 }
 
 impl<'a> Read<'a> {
-    fn has(&self, write: Write<'_>) -> bool {
-        self.key == write.key && self.tokens.contains(&write.token)
-    }
-
     fn lacks(&self, write: Write<'_>) -> bool {
         self.key == write.key && !self.tokens.contains(&write.token)
     }
