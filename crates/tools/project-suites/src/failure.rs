@@ -106,6 +106,8 @@ impl Failure {
         });
         if self.suspects.is_empty() {
             choice.add(room, Keep::Latest, |event| is_recent(event) && event.kind == Kind::Call);
+        } else {
+            choice.add(room, Keep::BothEnds, |event| self.carries_suspect(event));
         }
 
         let mut lines = Vec::new();
@@ -119,8 +121,9 @@ impl Failure {
             // A sentence of the log is useless without its middle, unlike the fields of a request.
             if event.kind == Kind::Log && line.len() > MAX_COLUMNS && continuations > 0 {
                 continuations -= 1;
-                let (first, rest) = line.split_at(line.floor_char_boundary(MAX_COLUMNS));
-                lines.extend([first.to_owned(), format!("{:12}{rest}", "")]);
+                let end = line.floor_char_boundary(MAX_COLUMNS);
+                let (first, rest) = line.split_at(line[..end].rfind(' ').unwrap_or(end));
+                lines.extend([first.to_owned(), format!("{:11}{rest}", "")]);
             } else {
                 lines.push(line);
             }
@@ -208,8 +211,8 @@ impl Choice<'_> {
     fn merge_equal(&self, wanted: &[(usize, usize)]) -> Vec<(usize, usize)> {
         let mut by_content = BTreeMap::<_, Vec<usize>>::new();
         for &(index, _) in wanted {
-            let Event { machine, text, .. } = &self.events[index];
-            by_content.entry((machine, text)).or_default().push(index);
+            let Event { machine, text, request, .. } = &self.events[index];
+            by_content.entry((machine, text, request)).or_default().push(index);
         }
 
         let mut merged = Vec::new();

@@ -2,10 +2,12 @@
 
 use std::{
     future::pending,
+    io,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    task::{self, Poll},
     time::Duration,
 };
 
@@ -13,9 +15,9 @@ use anyhow::Context;
 use net::{Addr, Network};
 use project::{
     NoReply,
-    machine::{CALL_EVENTS, Machine, Port, Transport, name, open_or_init},
+    machine::{CALL_EVENTS, Machine, OWN_LOG_PREFIX, Port, Transport, name, open_or_init},
 };
-use protocol::{Gid, NodeId, Rng};
+use protocol::{Gid, Log, Lsn, NodeId, Rng};
 use tokio::time::sleep;
 use virtual_hardware::disk::Volume;
 use wal::NodeStorage;
@@ -35,6 +37,8 @@ pub(crate) struct SimulatedMachine {
     pub(crate) is_lossy: Arc<AtomicBool>,
     /// Whether each call that meets no other fault is repeated. All machines share it.
     pub(crate) is_repeating: Arc<AtomicBool>,
+    /// Whether the syncs of the logs from `Host::open_log` hang. All machines share it.
+    pub(crate) own_logs_hang: Arc<AtomicBool>,
     pub(crate) seed: u64,
 }
 
@@ -55,7 +59,12 @@ impl Machine for SimulatedMachine {
     fn open_storage(&self, name: &str, group: Gid) -> anyhow::Result<NodeStorage> {
         let volume = self.volume.as_ref().context("a client has no disk")?;
         let storage = open_or_init(volume.disk(name), self.id, group, Volume::log_config())?;
-        Ok(volume.add_latency(storage))
+        let mut storage = volume.add_latency(storage);
+        if name.starts_with(OWN_LOG_PREFIX) {
+            let hangs = Arc::clone(&self.own_logs_hang);
+            storage.log = Box::new(OwnLog { log: storage.log, hangs });
+        }
+        Ok(storage)
     }
 
     fn wrap_transport(&self, direct: Transport) -> Transport {
@@ -100,6 +109,31 @@ impl Machine for SimulatedMachine {
                 }
             }
         })
+    }
+}
+
+/// A log of the design, which can hang while the log of a given layer works.
+struct OwnLog {
+    log: Box<dyn Log + Send>,
+    hangs: Arc<AtomicBool>,
+}
+
+impl Log for OwnLog {
+    fn append(&mut self, record: &[u8]) {
+        self.log.append(record);
+    }
+
+    fn submit(&mut self) {
+        self.log.submit();
+    }
+
+    fn poll_durable(&mut self, cx: &mut task::Context<'_>) -> Poll<io::Result<Lsn>> {
+        // Nobody needs to be woken, because such a hang always ends with a power cut.
+        if self.hangs.load(Relaxed) { Poll::Pending } else { self.log.poll_durable(cx) }
+    }
+
+    fn truncate_prefix(&mut self, first_needed: Lsn) {
+        self.log.truncate_prefix(first_needed);
     }
 }
 

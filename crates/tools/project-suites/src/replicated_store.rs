@@ -63,6 +63,7 @@ const STAGES: &[Stage<Operation>] = &[
         tests: &[
             test_of!(disks_stay_small, seeds: 1),
             test_of!(snapshots_survive_power_cuts, seeds: 8),
+            test_of!(log_is_compacted_only_after_the_snapshot_is_durable, seeds: 6),
             test_of!(server_that_was_down_catches_up, seeds: 8),
         ],
     },
@@ -194,6 +195,17 @@ fn snapshots_survive_power_cuts(world: &mut Store) {
         world.crash_during_sync(&SERVERS);
         world.restart(&SERVERS);
         world.expect_progress(&clients);
+    }
+    world.finish();
+}
+
+fn log_is_compacted_only_after_the_snapshot_is_durable(world: &mut Store) {
+    let writers = world.add_clients(CLIENTS);
+    world.start_load(&writers, &large_load());
+    for _ in 0..2 {
+        world.expect_progress(&writers);
+        world.crash_after_own_logs_hang(seconds(2));
+        world.restart(&SERVERS);
     }
     world.finish();
 }

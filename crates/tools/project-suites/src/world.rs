@@ -59,6 +59,7 @@ pub(crate) struct World<Q: Judged> {
     links: faults::Links,
     is_lossy: Arc<AtomicBool>,
     is_repeating: Arc<AtomicBool>,
+    own_logs_hang: Arc<AtomicBool>,
     clients: BTreeMap<NodeId, clients::ClientState<Q>>,
     history: Vec<Entry<Q>>,
 }
@@ -88,6 +89,7 @@ impl<Q: Judged> World<Q> {
             links: faults::Links::new(FaultInjector::new()),
             is_lossy: Arc::default(),
             is_repeating: Arc::default(),
+            own_logs_hang: Arc::default(),
             clients: BTreeMap::new(),
             history: Vec::new(),
         };
@@ -184,15 +186,21 @@ impl<Q: Judged> World<Q> {
     /// Gives a machine a new runtime, and returns its hardware.
     fn power_on(&mut self, id: NodeId) -> Arc<SimulatedMachine> {
         let seed = self.draws.rng.next_u64();
-        let is_lossy = Arc::clone(&self.is_lossy);
-        let is_repeating = Arc::clone(&self.is_repeating);
         let machine = self.machine(id);
         machine.runtime = Some(new_runtime());
         let network = Arc::clone(&machine.network);
         let volume = machine.volume.clone();
 
         self.catch_up(id);
-        Arc::new(SimulatedMachine { id, network, volume, is_lossy, is_repeating, seed })
+        Arc::new(SimulatedMachine {
+            id,
+            network,
+            volume,
+            is_lossy: Arc::clone(&self.is_lossy),
+            is_repeating: Arc::clone(&self.is_repeating),
+            own_logs_hang: Arc::clone(&self.own_logs_hang),
+            seed,
+        })
     }
 
     fn start_server(&mut self, id: NodeId) {

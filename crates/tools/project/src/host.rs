@@ -11,7 +11,7 @@ use wal::NodeStorage;
 use crate::{
     Log, Machine, NoReply, Request, Requests,
     calls::{self, Queues},
-    machine::{Port, Transport},
+    machine::{OWN_LOG_PREFIX, Port, Transport},
 };
 
 /// The network, the disk and the randomness of one server or client. Clone it for each task.
@@ -84,7 +84,7 @@ impl Host {
         &self,
         name: &str,
     ) -> anyhow::Result<(Log<R>, Vec<R>)> {
-        let open = || Log::recover(self.storage(&format!("log-{name}"), Gid::NONE)?);
+        let open = || Log::recover(self.storage(&format!("{OWN_LOG_PREFIX}{name}"), Gid::NONE)?);
         open().with_context(|| format!("cannot open the log `{name}`"))
     }
 

@@ -11,6 +11,8 @@ use wal::{Disk, NodeStorage, OpenError, directory::DiskIdentity};
 
 /// The target of the `tracing` events that tell of calls. Their field `request` describes the request.
 pub const CALL_EVENTS: &str = "calls";
+/// The start of the name of each storage that [`Host::open_log`](crate::Host::open_log) opens.
+pub const OWN_LOG_PREFIX: &str = "log-";
 
 /// The id of the first client. Servers have lower ones.
 pub const FIRST_CLIENT: NodeId = NodeId(101);

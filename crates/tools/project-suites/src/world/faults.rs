@@ -97,6 +97,16 @@ impl<Q: Judged> World<Q> {
         self.set_disks(servers, Condition::Sound);
     }
 
+    /// Lets the design's own logs hang for `time`, while the given layers can sync theirs. Then cuts the power
+    /// of all servers.
+    pub(crate) fn crash_after_own_logs_hang(&mut self, time: Duration) {
+        self.tell("the syncs of all logs from `open_log` hang");
+        self.own_logs_hang.store(true, Relaxed);
+        self.pass(time);
+        self.crash(&self.program.servers.clone());
+        self.own_logs_hang.store(false, Relaxed);
+    }
+
     /// Starts those of the `servers` that are down and not destroyed.
     pub(crate) fn restart(&mut self, servers: &[NodeId]) {
         let mut down = servers.to_vec();

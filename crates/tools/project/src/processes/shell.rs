@@ -138,7 +138,7 @@ impl<Q: Request + Clone + Sync> Shell<'_, Q> {
             }
             _ => {
                 let command = (self.commands.parse)(&words);
-                self.perform(line, command.context("that is no command: `help` lists them")?)
+                self.perform(line, command.context("that is no command: `help` lists them, and a value with spaces needs quotes")?)
                     .await?;
             }
         }
