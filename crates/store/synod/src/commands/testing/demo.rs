@@ -127,10 +127,13 @@ async fn open_shell(
     // Three lines fit on the screen, and show how to run a group by hand.
     if nodes.topology == Topology::Kv {
         eprintln!("These lines start a killed node again:");
+        // The program may not be on the search path.
+        let path = std::env::current_exe().unwrap_or_else(|_| name.into());
         for node in nodes.running() {
             let arguments = nodes.arguments(node);
             eprintln!(
-                "  {name} {} --data {}",
+                "  {} {} --data {}",
+                path.display(),
                 arguments.trim_end(),
                 nodes.data_dir(node).display()
             );
