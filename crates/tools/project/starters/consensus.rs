@@ -53,7 +53,8 @@ impl MyDesign {
 impl ConsensusEngine for MyDesign {
     type Consensus = MyCore;
 
-    /// Builds the core from the `records` that it has saved, oldest first. At first there are none.
+    /// Builds the core from the `records` that it has saved, as pairs of an `Lsn` and a `Record`, oldest
+    /// first. At first there are none.
     ///
     /// `seed` must be the core's only source of randomness: use `protocol::Rng::new(seed)`. The replica
     /// has a snapshot of the entries below `applied`, so the first entry to output has that index. It is
@@ -73,7 +74,7 @@ impl ConsensusEngine for MyDesign {
 /// One member of the group.
 pub struct MyCore {
     me: NodeId,
-    /// The members are the keys of its `voters`. Its method `is_quorum` counts a majority.
+    /// The members are the keys of its `voters`. `is_quorum(|node| has_voted(node))` counts a majority.
     membership: Arc<Membership>,
     has_started: bool,
 }
@@ -145,9 +146,10 @@ impl Consensus for MyCore {
 
     /// Puts `command` into the log. From stage 2 on.
     ///
-    /// Every member outputs each committed entry as `Output::Committed`, in the order of the indexes 0,
-    /// 1, 2 and so on. This member adds the `responder` to that output. If it gives up, it returns the
-    /// responder in `Output::Failed`: with `OutcomeUnknown` if the command may still be committed.
+    /// Every member outputs each committed entry as `Output::Committed { index, commands, responders }`,
+    /// in the order of the indexes `Slot(0)`, `Slot(1)` and so on. This member puts the `responder` into
+    /// `responders`, which is empty at the others. If it gives up, it returns the responder in
+    /// `Output::Failed`: with `OutcomeUnknown` if the command may still be committed.
     fn propose(
         &mut self,
         _now: Time,

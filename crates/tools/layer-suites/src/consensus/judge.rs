@@ -89,7 +89,7 @@ fn judge(start: Start<'_>) -> ExitCode {
             if print.is_some() {
                 let _ = run.trace(print);
             }
-            println!("{fingerprint:016x}");
+            println!("Passed: fingerprint {fingerprint:016x}");
             ExitCode::SUCCESS
         }
         Err(failure) => {

@@ -84,19 +84,17 @@ impl<'a> Selection<'a> {
             self.add(position);
         }
 
-        // Late messages cause most bugs: those that have changed a log, and the replies that have led
-        // to a piece of evidence.
+        // Late messages cause most bugs: those that have changed a log, and those that a member has got
+        // before a piece of evidence.
         self.add_latest(start..end, 2, |event| event.is_late() && event.has(EffectKind::Save));
         for &position in &evidence {
             let node = events[position].node;
             let is_new_role =
                 |event: &Event| event.has(EffectKind::Role) || event.has(EffectKind::Wins);
             let since = events.range(..position).rposition(|e| e.node == node && is_new_role(e));
-            if events[position].kind == Kind::Reply {
-                self.add_latest(since.unwrap_or(0)..position, 1, |event| {
-                    event.node == node && event.kind == Kind::Reply && event.is_late()
-                });
-            }
+            self.add_latest(since.unwrap_or(0)..position, 1, |event| {
+                event.node == node && event.is_late()
+            });
         }
 
         // The faults: those just before the first evidence, and the latest.
