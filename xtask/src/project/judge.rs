@@ -3,7 +3,7 @@
 //! | arguments | answer |
 //! |---|---|
 //! | `--list` | a line `STAGE<tab>TEST<tab>SEEDS` for each test, in order |
-//! | `TEST SEED` | exit code 0 and the run's fingerprint, or 1 and an explanation that starts with `Broken rule: ` |
+//! | `TEST SEED` | exit code 0 and a line with `Passed` and the run's fingerprint, or 1 and an explanation that starts with `Broken rule: ` |
 //! | `TEST SEED --trace` | the same, after all events of the run |
 //!
 //! The design runs in the judge's process. So it can print among these answers, end the process, or
@@ -129,7 +129,7 @@ impl Judge {
 
         let heading = format!("Test: {}, with seed {seed} ...", behavior(test));
         match &outcome {
-            RunOutcome::Passed { fingerprint } => println!("{heading} Passed\n{fingerprint}"),
+            RunOutcome::Passed { fingerprint } => println!("{heading} {fingerprint}"),
             RunOutcome::Failed(failure) => {
                 println!("{heading} FAILED\n\n{}", explanation(failure));
                 println!("All events, and what the design prints: {} --trace", failure.replay);

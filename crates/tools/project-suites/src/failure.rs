@@ -37,7 +37,7 @@ pub(crate) struct Failure {
     pub(crate) from: Duration,
     /// The end of the tick in which the failure became visible.
     pub(crate) until: Duration,
-    /// The [tokens](crate::token) whose way through the design is of interest.
+    /// The [tokens](crate::token), and perhaps a key, whose way through the design is of interest.
     pub(crate) suspects: Vec<String>,
     /// The machine at which the failure became visible.
     pub(crate) machine: Option<NodeId>,
@@ -98,8 +98,8 @@ impl Failure {
         choice.add(MAX_MACHINE_EVENTS, Keep::Latest, |event| {
             event.time >= self.machine_since && self.involves_machine(event)
         });
-        choice
-            .add(MAX_LOG_LINES, Keep::Latest, |event| is_recent(event) && event.kind == Kind::Log);
+        // The latest lines of the log tell the roles, however old they are.
+        choice.add(MAX_LOG_LINES, Keep::Latest, |event| event.kind == Kind::Log);
         // What the servers have asked each other last may be why one of them has answered wrongly.
         choice.add(MAX_SERVER_CALLS, Keep::Latest, |event| {
             event.time >= self.machine_since && is_between_servers(event)

@@ -100,7 +100,9 @@ fn run<Q: Judged>(program: Program<Q>, test: &Test<Q>, seed: u64, is_tracing: bo
     let operations = world.history().len();
     let seconds = world.now().as_secs();
     let hash = HASH.load(Relaxed);
-    println!("{operations} operations in {seconds} s of virtual time, fingerprint {hash:016x}");
+    println!(
+        "Passed: {operations} operations in {seconds} s of virtual time, fingerprint {hash:016x}"
+    );
     process::exit(0)
 }
 

@@ -4,7 +4,8 @@
 //! only if each crash has come after a quiet time. Right answers are always required.
 //!
 //! A test cannot see roles, so it guesses them from what a client cannot do without a server. A guess only
-//! aims the faults: what a test requires holds for any server.
+//! aims the faults: what a test requires holds for any server. The guess can be wrong for an unusual design,
+//! so a test that needs both roles right has many seeds.
 
 use std::{process::ExitCode, rc::Rc, time::Duration};
 
@@ -66,7 +67,7 @@ const STAGES: &[Stage<Operation>] = &[
             test_of!(last_server_has_all_writes, seeds: 4),
             test_of!(retry_at_the_last_server_counts_once, seeds: 3),
             test_of!(writes_during_a_slow_transfer_survive, seeds: 8),
-            test_of!(backup_without_the_state_does_not_take_over, seeds: 3),
+            test_of!(backup_without_the_state_does_not_take_over, seeds: 12),
             test_of!(late_calls_do_not_change_a_new_backup, seeds: 4),
             test_of!(servers_that_have_restarted_become_backups, seeds: 6),
         ],
@@ -77,6 +78,7 @@ const STAGES: &[Stage<Operation>] = &[
             test_of!(primary_that_is_cut_off_returns_no_old_value, seeds: 4),
             test_of!(deposed_primary_gets_no_help_from_its_backup, seeds: 4),
             test_of!(deposed_primary_gets_no_help_in_a_later_view, seeds: 3),
+            test_of!(deposed_primary_gets_no_help_from_a_restarted_backup, seeds: 12),
             test_of!(store_serves_while_a_server_misses_the_views, seeds: 4),
         ],
     },
@@ -240,11 +242,12 @@ fn backup_without_the_state_does_not_take_over(world: &mut Store) {
     start_appenders(world);
     world.crash(&[roles.backup]);
     world.separate(&[roles.primary], &[roles.idle]);
-    world.pass(seconds(2));
+    // A view service of the design may take almost this long to notice a failure.
+    world.pass(QUIET_TIME);
 
     // Now the only server with the data is out of reach, so the store has to wait.
     world.cut_off(&[roles.primary]);
-    world.pass(PATIENCE);
+    world.pass(QUIET_TIME);
     world.finish();
 }
 
@@ -327,6 +330,27 @@ fn deposed_primary_gets_no_help_in_a_later_view(world: &mut Store) {
     world.heal();
     world.separate(&[roles.primary], &[VIEW_SERVICE]);
     ask_deposed_primary(world, roles.primary, &uninformed);
+}
+
+fn deposed_primary_gets_no_help_from_a_restarted_backup(world: &mut Store) {
+    let roles = guess_roles(world);
+    let writer = world.add_client();
+    let uninformed = add_clients_of_the_primary(world);
+    world.cut_off(&[roles.primary]);
+    world.append(writer, "k0");
+    world.pass(QUIET_TIME);
+
+    // The first backup forgets that it has been the primary, and the third server cannot remind it.
+    world.crash(&[roles.backup]);
+    world.heal();
+    let stale_side = [&[roles.primary], &uninformed[..]].concat();
+    world.separate(&stale_side, &[VIEW_SERVICE, roles.idle]);
+    world.separate(&[roles.backup], &[roles.idle]);
+    world.restart(&[roles.backup]);
+
+    world.begin(uninformed[0], get("k0"));
+    world.pass(PATIENCE);
+    world.finish();
 }
 
 fn store_serves_while_a_server_misses_the_views(world: &mut Store) {

@@ -67,6 +67,7 @@ const STAGES: &[Stage<Operation>] = &[
             test_of!(group_that_has_left_can_be_destroyed, seeds: 2),
             test_of!(shards_move_back_and_forth_under_load, seeds: 8),
             test_of!(group_that_learns_late_of_changes_catches_up, seeds: 4),
+            test_of!(shard_that_comes_back_moves_on_in_order, seeds: 3),
         ],
     },
     Stage {
@@ -91,6 +92,7 @@ const STAGES: &[Stage<Operation>] = &[
         tests: &[
             test_of!(move_that_is_held_up_survives_power_cuts, seeds: 3),
             test_of!(two_servers_of_each_group_finish_a_move, seeds: 3),
+            test_of!(former_leader_does_not_repeat_a_move, seeds: 3),
             test_of!(moves_survive_power_cuts_at_any_moment, seeds: 10),
         ],
     },
@@ -213,6 +215,30 @@ fn group_that_learns_late_of_changes_catches_up(world: &mut Store) {
 
         world.heal();
         clients.push(newcomer);
+        world.pass(NOTICE_TIME);
+        world.expect_progress(&clients);
+    }
+    world.finish();
+}
+
+fn shard_that_comes_back_moves_on_in_order(world: &mut Store) {
+    let [a, b, c] = shuffled_groups(world);
+    let mut operator = Operator::start(world, &GROUPS);
+    let shard = operator.pick_shard(world, a);
+    let clients = start_clients(world, [shard]);
+
+    // The copy that `a` still has is from before the turn of `b`, so `c` must not take it.
+    world.separate(&members(b), &[SHARDMASTER]);
+    for to in [b, a, c] {
+        operator.move_shard(world, shard, to);
+    }
+    world.pass(2 * NOTICE_TIME);
+    world.heal();
+    world.expect_progress(&clients);
+
+    // No group may be left waiting for the shard.
+    for to in [b, a] {
+        operator.move_shard(world, shard, to);
         world.pass(NOTICE_TIME);
         world.expect_progress(&clients);
     }
@@ -387,7 +413,8 @@ fn old_owner_frees_its_disks(world: &mut Store) {
             let evidence = format!(
                 "{server} of {a} has {} KiB on its disk, but that group owns only {staying}, with {} KiB. Its \
                  other shards, with {} KiB, have moved to {b}. The clients have written {} KiB to {staying} \
-                 since then, so the replica has taken snapshots. Does its state still have the old copies?",
+                 since then, so the replica has taken snapshots. Does its state still have the old copies? \
+                 A snapshot also has the last response of each session, so return no shard from `apply`.",
                 world.disk_bytes(server) >> 10,
                 LARGE_VALUE_BYTES >> 10,
                 moved_bytes >> 10,
@@ -440,6 +467,30 @@ fn two_servers_of_each_group_finish_a_move(world: &mut Store) {
         world.heal();
         read_and_append(world, client, [shard]);
         world.repair();
+    }
+    world.finish();
+}
+
+fn former_leader_does_not_repeat_a_move(world: &mut Store) {
+    let [a, b, _] = shuffled_groups(world);
+    let mut operator = Operator::start(world, &[a, b]);
+    let shard = operator.pick_shard(world, a);
+    let clients = start_clients(world, [shard]);
+
+    for (round, to) in [b, a, b, a, b, a].into_iter().enumerate() {
+        // If this server leads, it begins the move, but gets nothing into the log of its group.
+        let mut peers = members(to).to_vec();
+        let server = peers.remove(round / 2);
+        world.separate(&[server], &peers);
+        operator.move_shard(world, shard, to);
+        world.pass_between(millis(200)..millis(600));
+
+        // It goes on after another leader has finished the move, and the clients have written.
+        world.pause(&[server]);
+        world.expect_progress(&clients);
+        world.pass(millis(500));
+        world.repair();
+        world.pass(NOTICE_TIME);
     }
     world.finish();
 }

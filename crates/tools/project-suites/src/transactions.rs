@@ -31,7 +31,7 @@ const STAGES: &[Stage<Transaction>] = &[
             test_of!(one_client_reads_what_it_has_written, seeds: 1),
             test_of!(clients_share_the_keys_of_one_group, seeds: 2),
             test_of!(group_serves_while_the_others_are_cut_off, seeds: 1),
-            test_of!(transaction_whose_reply_is_lost_counts_once, seeds: 1),
+            test_of!(transaction_whose_reply_is_lost_counts_once, seeds: 2),
         ],
     },
     Stage {
@@ -133,17 +133,17 @@ fn group_serves_while_the_others_are_cut_off(world: &mut Store) {
 }
 
 fn transaction_whose_reply_is_lost_counts_once(world: &mut Store) {
-    // The first transaction opens the connection on which the second one travels.
-    let client = world.add_client();
-    let first = world.appends([key(0, 0)]);
-    world.perform(client, first);
+    let clients = world.add_staggered_clients();
+    for (set, &client) in clients.iter().enumerate() {
+        let transaction = world.appends([key(0, set)]);
+        world.begin(client, transaction);
+        world.pass(millis(10));
+    }
 
-    // The cut outlasts the default time limit of a client of `paxosrsm`.
-    world.cut_one_way(&GROUPS[0], &[client]);
-    let second = world.appends([key(0, 0)]);
-    world.begin(client, second);
+    // The cut meets each step, and outlasts the default time limit of a client of `paxosrsm`.
+    world.cut_one_way(&GROUPS[0], &clients);
     world.pass(seconds(6));
-    world.reset_connections(&GROUPS[0], &[client]);
+    world.reset_connections(&GROUPS[0], &clients);
     world.finish();
 }
 

@@ -28,6 +28,7 @@ impl Design for MyDesign {
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct MyGroup {}
 
+/// All four types derive `Serialize` and `Deserialize`, and the response also `Clone`.
 impl Service for MyGroup {
     type Command = ();
     type Response = ();

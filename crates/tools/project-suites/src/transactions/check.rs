@@ -167,23 +167,26 @@ struct Finding<'a> {
     txns: Vec<&'a Txn>,
     /// Sentences that say why, each of which gets a line.
     conclusions: Vec<String>,
+    /// A key that lacks a write. What other transactions have done to it is of interest.
+    damaged_key: Option<&'a str>,
 }
 
 impl<'a> Finding<'a> {
     fn new(rule: &'static str, txns: &[&'a Txn], conclusion: String) -> Self {
-        Self { rule, txns: txns.to_vec(), conclusions: vec![conclusion] }
+        Self { rule, txns: txns.to_vec(), conclusions: vec![conclusion], damaged_key: None }
     }
 
     fn into_failure(self) -> Failure {
-        let Self { rule, mut txns, conclusions } = self;
+        let Self { rule, mut txns, conclusions, damaged_key } = self;
         let culprit = txns[0];
         txns.sort_by_key(|txn| (txn.start, txn.client));
         txns.dedup_by_key(|txn| (txn.start, txn.client));
 
         let written = txns.iter().flat_map(|txn| writes(txn));
-        let suspects: Vec<_> = written.map(|write| write.token.to_owned()).collect();
+        let mut suspects: Vec<_> = written.map(|write| write.token.to_owned()).collect();
         let mut evidence: Vec<_> = txns.iter().map(|txn| txn.line(&suspects)).collect();
         evidence.extend(conclusions);
+        suspects.extend(damaged_key.map(str::to_owned));
 
         let end_of = |txn: &&Txn| txn.answer.as_ref().map_or(txn.start, |answer| answer.time);
         Failure {

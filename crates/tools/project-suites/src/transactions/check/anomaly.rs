@@ -120,7 +120,8 @@ impl<'a> History<'a> {
                 );
                 let rule =
                     "the writes of a transaction must become visible together, or not at all";
-                return Some(Finding::new(rule, &[writer, other.txn, read.txn], conclusion));
+                let finding = Finding::new(rule, &[writer, other.txn, read.txn], conclusion);
+                return Some(Finding { damaged_key: Some(missed.key), ..finding });
             }
         }
         None
@@ -137,7 +138,10 @@ impl<'a> History<'a> {
         Some(if read.operation.is_some() {
             let rule = "a transaction must see each commit that was answered before it began";
             let conclusion = format!("{key} lacks {token}. {}", self.fate_of(missed));
-            Finding::new(rule, &[writer, read.txn], conclusion)
+            Finding {
+                damaged_key: Some(key),
+                ..Finding::new(rule, &[writer, read.txn], conclusion)
+            }
         } else {
             let rule = "a transaction may commit only if all its conditions hold";
             let conclusion =
@@ -205,7 +209,7 @@ impl<'a> History<'a> {
                 label(second)
             ));
         }
-        Finding { rule: ONE_MOMENT, txns: cycle, conclusions }
+        Finding { rule: ONE_MOMENT, txns: cycle, conclusions, damaged_key: None }
     }
 
     /// Returns why `first` must precede `second`, if both have taken effect.
