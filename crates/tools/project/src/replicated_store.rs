@@ -157,7 +157,7 @@ impl<C> Paxos<C> {
                     return Ok(event);
                 }
                 Some(Work::Disk(job)) => {
-                    self.unsynced = Some(job.run(&mut Unsynced(&mut self.log))?)
+                    self.unsynced = Some(job.run(&mut Unsynced(&mut self.log))?);
                 }
                 None => self.wait_for_input().await,
             }

@@ -168,7 +168,7 @@ fn parse(words: &[&str]) -> Option<Transaction> {
                     .push(Condition { key: key.into(), value: Some(value.into()) });
             }
             ["if-missing", key] => {
-                transaction.conditions.push(Condition { key: key.into(), value: None })
+                transaction.conditions.push(Condition { key: key.into(), value: None });
             }
             _ => transaction.operations.push(Operation::parse(&step)?),
         }

@@ -586,10 +586,10 @@ impl Raft {
         match *reply {
             Reply::Voted { .. } if !is_outdated => self.on_voted(now, member, fx),
             Reply::Matches { len, round, .. } if !is_outdated => {
-                self.on_matches(member, len, round, fx)
+                self.on_matches(member, len, round, fx);
             }
             Reply::Lacks { from, round, .. } if !is_outdated => {
-                self.on_lacks(member, from, round, fx)
+                self.on_lacks(member, from, round, fx);
             }
             _ => {}
         }

@@ -87,7 +87,7 @@ impl State {
                 self.values.insert(key, value);
             }
             Operation::Append { key, value } => {
-                self.values.entry(key).or_default().push_str(&value)
+                self.values.entry(key).or_default().push_str(&value);
             }
             Operation::Get { .. } => unreachable!("gets do not enter the log"),
         }
@@ -202,7 +202,7 @@ impl Client<Operation> for StoreClient {
                 Ok(Reply::Done(result)) => return result,
                 Ok(Reply::TryAgain { leader: Some(leader) }) => self.server = leader,
                 Ok(Reply::TryAgain { leader: None }) | Err(NoReply) => {
-                    self.server = next(self.server)
+                    self.server = next(self.server);
                 }
             }
             tokio::time::sleep(RETRY_PAUSE).await;

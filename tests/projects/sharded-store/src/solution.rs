@@ -14,7 +14,7 @@
 //! A group adopts the next configuration only when none of its shards is moving. So the number of its
 //! configuration tells a command of the present move from a late one.
 //!
-//! All progress is in the logs. The leader's [`Migrator`] only looks at the state and proposes the next step,
+//! All progress is in the logs. The leader's `Migrator` only looks at the state and proposes the next step,
 //! so it may crash at any time, and two of them may run at once.
 
 use std::{collections::BTreeMap, time::Duration};

@@ -204,7 +204,7 @@ impl<C: Consensus> Watched<C> {
             reply: |reply| Sent::new(EffectKind::Reply, "replies", reply),
             record: |record| {
                 observe(|observer| {
-                    observer.effect(EffectKind::Save, format_args!("saves {record:?}"))
+                    observer.effect(EffectKind::Save, format_args!("saves {record:?}"));
                 });
                 record
             },

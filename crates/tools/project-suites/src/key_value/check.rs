@@ -143,7 +143,7 @@ fn find_missing_write<'a>(history: &'a History, get: &Entry<Operation>) -> Optio
             && write.precedes(get)
             && first_put.is_none_or(|put| put.precedes(write))
     };
-    let write = of_key.clone().filter(is_missing).next_back()?;
+    let write = of_key.clone().rfind(is_missing)?;
     let token = token_of(write)?;
 
     let mut conclusion =

@@ -31,6 +31,7 @@ pub(crate) trait Judged: Request<Reply: Clone> + Clone {
     fn describe(&self, result: Option<&Self::Reply>, suspects: &[String]) -> String;
 
     /// Checks that a correct store could have returned these results.
+    #[allow(clippy::result_large_err, reason = "a run has at most one failure")]
     fn check(history: &[Entry<Self>]) -> Result<(), Failure>;
 
     /// The [`ExplainTimeout`] with which a run begins.
