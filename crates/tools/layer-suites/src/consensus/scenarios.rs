@@ -359,6 +359,44 @@ pub(super) fn replies_to_an_earlier_term_commit_nothing(setup: Setup<'_>) -> Gro
     group
 }
 
+/// A leader gets acknowledgments from its earlier term, for entries that it proposes again. A rival has newer
+/// entries, which this leader has not seen.
+pub(super) fn replies_to_an_earlier_term_commit_no_old_entry(setup: Setup<'_>) -> Group {
+    let Started { mut group, leader, first_half, second_half } = start(setup);
+    let slow = first_half[0];
+    let rival = second_half[0];
+    let voters = &group.except(&[leader, slow, rival])[..group.nodes.len() / 2];
+    group.commit(&[leader]);
+    group.run_for(HEARTBEAT_TIME);
+
+    // Only one follower stores this command, and its acknowledgment is held back.
+    group.connect(&[leader, slow], Others::Pause);
+    group.inject(&Fault::Hold { from: slow, to: leader, rate: ALL });
+    group.submit(leader, COMMAND);
+    group.run_for(MOMENT);
+
+    // The rival wins, but no peer gets its command.
+    elect(&mut group, rival, voters);
+    group.connect(&[rival], Others::Pause);
+    group.submit(rival, COMMAND);
+    group.run_for(MOMENT);
+
+    // The first leader hears of that election, and wins the next one. Its old command is then one
+    // acknowledgment short of a majority.
+    group.connect(&with(leader, voters), Others::Pause);
+    group.run_until(PATIENCE, |contract| contract.members[&leader].status.role != Role::Leader);
+    elect(&mut group, leader, voters);
+    let minority = with(leader, &voters[1..]);
+    group.connect(&minority, Others::Pause);
+    note(format_args!("The messages of {slow} that were held back reach {leader}"));
+    group.release(&[slow], &[leader]);
+    group.run_for(MOMENT);
+
+    let majority = group.except(&minority);
+    commit_among(&mut group, &majority, Others::Pause);
+    group
+}
+
 /// Figure 8 of the Raft paper: a majority has an old entry, but a member with a newer one can still win.
 pub(super) fn entries_survive_alternating_leaders(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half: voters, second_half } = start(setup);

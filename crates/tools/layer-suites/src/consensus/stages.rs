@@ -148,6 +148,13 @@ pub(super) const TESTS: &[Test] = &[
     },
     Test {
         stage: Stage::CompetingLeaders,
+        name: "replies_to_an_earlier_term_commit_no_old_entry",
+        min_size: 5,
+        seeds_per_size: 8,
+        run: scenarios::replies_to_an_earlier_term_commit_no_old_entry,
+    },
+    Test {
+        stage: Stage::CompetingLeaders,
         name: "entries_survive_alternating_leaders",
         min_size: 3,
         seeds_per_size: 4,
