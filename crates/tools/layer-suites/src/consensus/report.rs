@@ -55,7 +55,8 @@ fn describe_members(contract: &Contract) -> Vec<String> {
         format!("{node} {role}, term {term}, {} entries", member.next)
     };
     let members: Vec<_> = contract.members.iter().map(describe).collect();
-    wrap(&format!("Up at the end: {}.", members.join("; ")), "  ", MAX_PART_LINES)
+    let members = if members.is_empty() { "none".to_owned() } else { members.join("; ") };
+    wrap(&format!("Up at the end: {members}."), "  ", MAX_PART_LINES)
 }
 
 /// The events to show, by their positions in the journal.

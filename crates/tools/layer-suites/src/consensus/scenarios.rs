@@ -249,6 +249,24 @@ pub(super) fn leader_that_is_cut_off_commits_nothing(setup: Setup<'_>) -> Group 
     group
 }
 
+/// A leader is replaced before it hears that its followers have a command, so it cannot call that command refused.
+pub(super) fn command_outlives_its_leader(setup: Setup<'_>) -> Group {
+    let Started { mut group, leader, .. } = start(setup);
+    let followers = group.except(&[leader]);
+    group.commit(&[leader]);
+
+    for &from in &followers {
+        group.inject(&Fault::Hold { from, to: leader, rate: ALL });
+    }
+    group.submit(leader, COMMAND);
+    group.run_for(MOMENT);
+
+    group.cut_off(&[leader]);
+    group.commit(&followers);
+    group.run_for(PATIENCE);
+    group
+}
+
 /// Members that have missed a command come back at the moment when the leader is lost.
 pub(super) fn new_leader_has_all_committed_entries(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half: lagging, .. } = start(setup);

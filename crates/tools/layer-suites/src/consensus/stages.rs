@@ -106,6 +106,13 @@ pub(super) const TESTS: &[Test] = &[
     },
     Test {
         stage: Stage::Replicate,
+        name: "command_outlives_its_leader",
+        min_size: 3,
+        seeds_per_size: 3,
+        run: scenarios::command_outlives_its_leader,
+    },
+    Test {
+        stage: Stage::Replicate,
         name: "new_leader_has_all_committed_entries",
         min_size: 3,
         seeds_per_size: 8,
