@@ -1,9 +1,14 @@
 //! A broken rule, and its explanation on one screen.
 //!
 //! The explanation has the rule, the evidence, and the few events that can have led to it: the faults, the
-//! calls that carry a suspect value, those of the affected machine, and the design's own log.
+//! calls that carry a suspect value, those of the affected machine, the last ones that its servers have got,
+//! and the design's own log.
 
-use std::{collections::BTreeMap, process, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process,
+    time::Duration,
+};
 
 use project::machine::name;
 use protocol::NodeId;
@@ -21,6 +26,7 @@ const MAX_EVIDENCE_LINES: usize = 14;
 const MAX_FAULTS: usize = 7;
 const MAX_SUSPECT_CALLS: usize = 10;
 const MAX_MACHINE_EVENTS: usize = 5;
+const MAX_EARLIER_CALLS: usize = 4;
 const MAX_LOG_LINES: usize = 8;
 const MAX_SERVER_CALLS: usize = 2;
 
@@ -98,6 +104,7 @@ impl Failure {
         choice.add(MAX_MACHINE_EVENTS, Keep::Latest, |event| {
             event.time >= self.machine_since && self.involves_machine(event)
         });
+        choice.add_counted(MAX_EARLIER_CALLS, self.earlier_calls(&events));
         // The latest lines of the log tell the roles, however old they are.
         choice.add(MAX_LOG_LINES, Keep::Latest, |event| event.kind == Kind::Log);
         // What the servers have asked each other last may be why one of them has answered wrongly.
@@ -131,6 +138,35 @@ impl Failure {
         lines
     }
 
+    /// Returns the indices of the calls that may have undone a write, oldest first.
+    ///
+    /// Such a call does not carry the write: it is a late copy of an older state, for example. It has arrived
+    /// between the write and the operation that shows the failure, at a server which that operation has asked.
+    /// There may be thousands of those calls, so only the last one of each kind is returned.
+    fn earlier_calls(&self, events: &[Event]) -> Vec<usize> {
+        let asked_servers: BTreeSet<NodeId> = events
+            .iter()
+            .filter(|event| event.time >= self.machine_since && self.involves_machine(event))
+            .filter(|event| is_arrival(event))
+            .filter_map(|event| event.machine)
+            .collect();
+
+        let mut last_of_kind = BTreeMap::new();
+        for (index, event) in events.iter().enumerate() {
+            if let Some(server) = event.machine
+                && asked_servers.contains(&server)
+                && is_arrival(event)
+                && (self.from..self.machine_since).contains(&event.time)
+            {
+                last_of_kind.insert((server, kind_of_request(event)), index);
+            }
+        }
+
+        let mut indices: Vec<usize> = last_of_kind.into_values().collect();
+        indices.sort_unstable();
+        indices
+    }
+
     fn carries_suspect(&self, event: &Event) -> bool {
         // The reply to each later get has the value too, so only the request of a call counts.
         let text = event.request.as_ref().unwrap_or(&event.text);
@@ -149,6 +185,18 @@ impl Failure {
 fn is_between_servers(event: &Event) -> bool {
     let beginnings = ["gets from n", "answers n"];
     event.kind == Kind::Call && beginnings.iter().any(|words| event.text.starts_with(words))
+}
+
+fn is_arrival(event: &Event) -> bool {
+    event.kind == Kind::Call && event.text.starts_with("gets from ")
+}
+
+/// Returns the first two names of types and variants in a call's request, such as `Update` and `Transfer`.
+fn kind_of_request(event: &Event) -> Vec<&str> {
+    let request = event.request.as_deref().unwrap_or_default();
+    let words = request.split(|character: char| !character.is_alphanumeric());
+    let is_name = |word: &&str| word.starts_with(char::is_uppercase) && *word != "NodeId";
+    words.filter(is_name).take(2).collect()
 }
 
 /// The events that stay if there are too many.
@@ -188,6 +236,18 @@ impl Choice<'_> {
         wanted.drain(first_dropped..first_dropped + excess);
         self.room -= wanted.len();
         self.repeats.extend(wanted);
+    }
+
+    /// Adds the first `limit` of the events with these `indices`, each with the number of equal events so far.
+    fn add_counted(&mut self, limit: usize, mut indices: Vec<usize>) {
+        indices.retain(|index| !self.repeats.contains_key(index));
+        for index in indices.into_iter().take(limit.min(self.room)) {
+            let event = &self.events[index];
+            let is_equal =
+                |other: &&Event| other.machine == event.machine && other.text == event.text;
+            self.repeats.insert(index, self.events[..=index].iter().filter(is_equal).count());
+            self.room -= 1;
+        }
     }
 
     /// Adds the faults since `from`, and a few before it, which may still have been in force.
