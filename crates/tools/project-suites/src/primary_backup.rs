@@ -68,6 +68,7 @@ const STAGES: &[Stage<Operation>] = &[
             test_of!(retry_at_the_last_server_counts_once, seeds: 3),
             test_of!(writes_during_a_slow_transfer_survive, seeds: 8),
             test_of!(backup_without_the_state_does_not_take_over, seeds: 12),
+            test_of!(backup_without_the_state_does_not_take_over_after_an_idle_time, seeds: 12),
             test_of!(late_calls_do_not_change_a_new_backup, seeds: 4),
             test_of!(servers_that_have_restarted_become_backups, seeds: 6),
         ],
@@ -240,15 +241,31 @@ fn writes_during_a_slow_transfer_survive(world: &mut Store) {
 fn backup_without_the_state_does_not_take_over(world: &mut Store) {
     let roles = guess_roles(world);
     start_appenders(world);
+    cut_off_the_primary_before_its_transfer(world, &roles);
+    world.pass(QUIET_TIME);
+    world.finish();
+}
+
+fn backup_without_the_state_does_not_take_over_after_an_idle_time(world: &mut Store) {
+    // Busy clients reach both servers, so a design can send its state through them.
+    let roles = guess_roles(world);
+    let client = world.add_client();
+    world.append(client, "k0");
+    cut_off_the_primary_before_its_transfer(world, &roles);
+
+    world.begin(client, get("k0"));
+    world.pass(QUIET_TIME);
+    world.finish();
+}
+
+/// Replaces the backup by a server that the primary cannot reach, and then cuts the primary off. The only server
+/// with the data is then out of reach, so the store has to wait.
+fn cut_off_the_primary_before_its_transfer(world: &mut Store, roles: &Roles) {
     world.crash(&[roles.backup]);
     world.separate(&[roles.primary], &[roles.idle]);
     // A view service of the design may take almost this long to notice a failure.
     world.pass(QUIET_TIME);
-
-    // Now the only server with the data is out of reach, so the store has to wait.
     world.cut_off(&[roles.primary]);
-    world.pass(QUIET_TIME);
-    world.finish();
 }
 
 fn late_calls_do_not_change_a_new_backup(world: &mut Store) {

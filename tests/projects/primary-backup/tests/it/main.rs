@@ -77,6 +77,25 @@ fn design_that_keeps_its_data_at_the_view_service_is_refused() {
 
 #[test]
 #[ignore = "long"]
+fn design_whose_clients_relay_the_state_passes_all_stages() {
+    Judge::new("relayed").assert_passes();
+}
+
+#[test]
+#[ignore = "long"]
+fn early_acknowledgment_is_caught_although_clients_relay_the_state() {
+    Judge::new("relayed-acknowledges-early").assert_fails(4, "a get must see each write");
+}
+
+#[test]
+#[ignore = "long"]
+fn explanation_shows_the_late_copy_that_has_undone_a_write() {
+    // The copy does not carry the write that is lost. Only its line counts a second arrival.
+    Judge::new("relayed-takes-older-state").assert_fails(3, "(2 times so far)");
+}
+
+#[test]
+#[ignore = "long"]
 fn real_backup_takes_over_from_a_killed_primary() {
     let mut shell = Shell::start("solution");
     shell.expect("put greeting hello", "ok");
