@@ -197,7 +197,7 @@ async fn ping(host: Host, views: watch::Sender<View>, acknowledged: watch::Sende
         match pinger.on_reply(now(), call, reply) {
             PingerEvent::View(view) if view.number.0 > known => {
                 let view = View::seen_by(pinger.member(), &view);
-                tracing::info!("hears of {view}, and is {}", view.role);
+                log_new_view(view);
                 views.send_replace(view);
             }
             PingerEvent::View(view) if is_initialized && last_delivered != Some(known) => {
@@ -213,6 +213,17 @@ async fn ping(host: Host, views: watch::Sender<View>, acknowledged: watch::Sende
             // After a quick restart, the id is in use for a moment. The pinger tries again.
             _ => {}
         }
+    }
+}
+
+fn log_new_view(view: View) {
+    match (view.role, view.backup) {
+        // A failure shows this line, so that a missing acknowledgment is more than a line that is not there.
+        (Role::Primary, Some(backup)) => tracing::info!(
+            "hears of {view}, and is primary; until it calls `acknowledge({})`, {backup} cannot be promoted",
+            view.number
+        ),
+        (role, _) => tracing::info!("hears of {view}, and is {role}"),
     }
 }
 

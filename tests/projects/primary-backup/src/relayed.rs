@@ -1,6 +1,6 @@
 //! A design in which the clients relay the primary's whole state to the backup, after each operation.
 //!
-//! It is here because busy clients repair its backup. That hides two bugs which the solution's mutants show
+//! It is here because busy clients repair its backup. That hides bugs which the solution's mutants show
 //! at once, so the verdict has to find them while the clients are idle.
 
 use std::time::Duration;
@@ -17,15 +17,22 @@ use crate::solution::{Call, State};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The design, which is right if both parameters are `false`.
-///
-/// With `ACKNOWLEDGES_EARLY`, the primary acknowledges a view before its backup has any state.
-/// With `TAKES_OLDER_STATE`, a backup takes whichever state of its view arrives last.
-pub struct Relayed<const ACKNOWLEDGES_EARLY: bool, const TAKES_OLDER_STATE: bool>;
+/// The bugs that the design can have.
+pub mod bug {
+    /// The design is right.
+    pub const NONE: u8 = 0;
+    /// The primary acknowledges a view before its backup has any state.
+    pub const ACKNOWLEDGES_EARLY: u8 = 1;
+    /// The primary leaves all transfers to the clients, and acknowledges no view.
+    pub const NEVER_ACKNOWLEDGES: u8 = 2;
+    /// A backup takes whichever state of its view arrives last.
+    pub const TAKES_OLDER_STATE: u8 = 3;
+}
 
-impl<const ACKNOWLEDGES_EARLY: bool, const TAKES_OLDER_STATE: bool> Design
-    for Relayed<ACKNOWLEDGES_EARLY, TAKES_OLDER_STATE>
-{
+/// The design, with one [`bug`] or none.
+pub struct Relayed<const BUG: u8>;
+
+impl<const BUG: u8> Design for Relayed<BUG> {
     type Client = RelayingClient;
 
     async fn run_server(host: Host) -> Result<()> {
@@ -41,16 +48,18 @@ impl<const ACKNOWLEDGES_EARLY: bool, const TAKES_OLDER_STATE: bool> Design
                     view = next;
                     if view.role == Role::Primary {
                         own.view = view.number;
-                        if ACKNOWLEDGES_EARLY {
+                        if BUG == bug::ACKNOWLEDGES_EARLY {
                             pinger.acknowledge(view.number);
                         }
-                        tokio::spawn(transfer(host.clone(), pinger.clone(), view, own.clone()));
+                        if BUG != bug::NEVER_ACKNOWLEDGES {
+                            tokio::spawn(transfer(host.clone(), pinger.clone(), view, own.clone()));
+                        }
                     }
                 }
                 (snapshot, responder) = snapshots.next() => {
                     let is_from_my_primary = view.role == Role::Backup && snapshot.view == view.number;
                     let is_newer = (snapshot.view, snapshot.calls) > (own.view, own.calls);
-                    if is_from_my_primary && (is_newer || TAKES_OLDER_STATE) {
+                    if is_from_my_primary && (is_newer || BUG == bug::TAKES_OLDER_STATE) {
                         own = snapshot;
                     }
                     responder.reply(is_from_my_primary);

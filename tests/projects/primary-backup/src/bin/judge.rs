@@ -2,7 +2,10 @@
 
 use std::{env, process::ExitCode};
 
-use project_primary_backup::{relayed::Relayed, solution, starter, synod, wrong};
+use project_primary_backup::{
+    relayed::{Relayed, bug},
+    solution, starter, synod, wrong,
+};
 use project_suites::primary_backup::judge;
 
 fn main() -> ExitCode {
@@ -13,9 +16,10 @@ fn main() -> ExitCode {
         "starter" => judge::<starter::MyDesign>(),
         "one-server" => judge::<wrong::OneServer>(),
         "at-the-view-service" => judge::<wrong::AtTheViewService>(),
-        "relayed" => judge::<Relayed<false, false>>(),
-        "relayed-acknowledges-early" => judge::<Relayed<true, false>>(),
-        "relayed-takes-older-state" => judge::<Relayed<false, true>>(),
+        "relayed" => judge::<Relayed<{ bug::NONE }>>(),
+        "relayed-acknowledges-early" => judge::<Relayed<{ bug::ACKNOWLEDGES_EARLY }>>(),
+        "relayed-never-acknowledges" => judge::<Relayed<{ bug::NEVER_ACKNOWLEDGES }>>(),
+        "relayed-takes-older-state" => judge::<Relayed<{ bug::TAKES_OLDER_STATE }>>(),
         other => {
             eprintln!("error: there is no design `{other}`: use `solution` or `synod`");
             ExitCode::from(2)

@@ -96,6 +96,12 @@ fn explanation_shows_the_late_copy_that_has_undone_a_write() {
 
 #[test]
 #[ignore = "long"]
+fn explanation_shows_that_a_backup_awaits_an_acknowledgment() {
+    Judge::new("relayed-never-acknowledges").assert_fails(3, "until it calls `acknowledge(2)`");
+}
+
+#[test]
+#[ignore = "long"]
 fn real_backup_takes_over_from_a_killed_primary() {
     let mut shell = Shell::start("solution");
     shell.expect("put greeting hello", "ok");
