@@ -1,6 +1,6 @@
 //! Designs that a verdict must refuse, with a reason.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use project::{
     Client, Host, NodeId, Operation,
@@ -88,5 +88,42 @@ impl Client<Transaction> for WatchdogClient {
                 return outcome;
             }
         }
+    }
+}
+
+/// A design that writes an old value again, as a commit does that carries its values and is applied twice.
+pub struct RepeatsWrites;
+
+impl Design for RepeatsWrites {
+    type Client = RepeatingClient;
+
+    async fn run_server(host: Host) -> anyhow::Result<()> {
+        Solution::run_server(host).await
+    }
+}
+
+/// A client that finds that a key has changed since its last get, and then writes the former value.
+pub struct RepeatingClient {
+    coordinator: Coordinator,
+    last_read: BTreeMap<String, String>,
+}
+
+impl Client<Transaction> for RepeatingClient {
+    fn new(host: Host) -> Self {
+        Self { coordinator: Coordinator::new(host), last_read: BTreeMap::new() }
+    }
+
+    async fn execute(&mut self, transaction: Transaction) -> Outcome {
+        let outcome = self.coordinator.execute(transaction.clone()).await;
+        if let [Operation::Get { key }] = &transaction.operations[..]
+            && let Outcome::Committed(results) = &outcome
+            && let Some(value) = &results[0]
+            && let Some(former) = self.last_read.insert(key.clone(), value.clone())
+            && former != *value
+        {
+            let operations = vec![Operation::Put { key: key.clone(), value: former }];
+            self.coordinator.execute(Transaction { conditions: Vec::new(), operations }).await;
+        }
+        outcome
     }
 }

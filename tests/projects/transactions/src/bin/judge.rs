@@ -12,6 +12,7 @@ fn main() -> ExitCode {
         "starter" => judge::<starter::MyDesign>(),
         "one-group" => judge::<wrong::OneGroup>(),
         "watchdog" => judge::<wrong::Watchdog>(),
+        "repeats-writes" => judge::<wrong::RepeatsWrites>(),
         other => {
             eprintln!("error: there is no design `{other}`: use `solution` or `synod`");
             ExitCode::from(2)

@@ -71,6 +71,12 @@ fn design_that_relies_on_a_task_of_a_crashed_client_is_told_so() {
 
 #[test]
 #[ignore = "long"]
+fn design_that_writes_an_old_value_again_is_told_so() {
+    Judge::new("repeats-writes").assert_fails(3, "has gone back to");
+}
+
+#[test]
+#[ignore = "long"]
 fn real_processes_keep_a_transaction_through_kills() {
     for design in ["solution", "synod"] {
         let mut shell = Shell::start(design);

@@ -62,9 +62,7 @@ impl<'a> History<'a> {
         let key = read.key;
         let mut seen = BTreeSet::new();
         for &token in &read.tokens {
-            let is_writer =
-                |txn: &&Txn| writes(txn).any(|write| write.key == key && write.token == token);
-            let Some(writer) = self.txns.iter().find(is_writer) else {
+            let Some(writer) = self.writer_of(Write { key, token }) else {
                 let rule = "a get must return only what was written to its key";
                 let conclusion =
                     format!("Nobody has written {token} to {key}. Are the results out of order?");
@@ -111,17 +109,13 @@ impl<'a> History<'a> {
                 let Some(seen) = seen.filter(|_| read.operation.is_some()) else { continue };
 
                 let conclusion = format!(
-                    "{} has {}, but {} lacks {} of the same transaction. {}",
-                    seen.key,
-                    seen.token,
-                    missed.key,
-                    missed.token,
-                    self.fate_of(missed)
+                    "{} has {}, but {} lacks {} of the same transaction.",
+                    seen.key, seen.token, missed.key, missed.token
                 );
                 let rule =
                     "the writes of a transaction must become visible together, or not at all";
                 let finding = Finding::new(rule, &[writer, other.txn, read.txn], conclusion);
-                return Some(Finding { damaged_key: Some(missed.key), ..finding });
+                return Some(self.add_fate(finding, read, missed));
             }
         }
         None
@@ -137,11 +131,8 @@ impl<'a> History<'a> {
         let Write { key, token } = missed;
         Some(if read.operation.is_some() {
             let rule = "a transaction must see each commit that was answered before it began";
-            let conclusion = format!("{key} lacks {token}. {}", self.fate_of(missed));
-            Finding {
-                damaged_key: Some(key),
-                ..Finding::new(rule, &[writer, read.txn], conclusion)
-            }
+            let finding = Finding::new(rule, &[writer, read.txn], format!("{key} lacks {token}."));
+            self.add_fate(finding, read, missed)
         } else {
             let rule = "a transaction may commit only if all its conditions hold";
             let conclusion =
@@ -150,13 +141,42 @@ impl<'a> History<'a> {
         })
     }
 
-    /// Says whether a write that a read has lacked is late or lost.
-    fn fate_of(&self, write: Write<'_>) -> String {
-        let token = write.token;
-        match self.reads.iter().rfind(|read| read.has(write)) {
-            Some(read) => format!("The read at {:.3} has {token}.", read.txn.start.as_secs_f64()),
-            None => format!("No read ever finds {token}."),
-        }
+    /// Adds to `finding` whether the write that `read` has `missed` is late, was undone, or has never arrived.
+    fn add_fate(
+        &self,
+        mut finding: Finding<'a>,
+        read: &Read<'a>,
+        missed: Write<'a>,
+    ) -> Finding<'a> {
+        let Write { key, token } = missed;
+        let Some(witness) = self.reads.iter().rfind(|other| other.has(missed)) else {
+            finding.conclusions.push(format!("No read ever finds {token}."));
+            return Finding { damaged_key: Some(key), ..finding };
+        };
+        let witness_start = witness.txn.start.as_secs_f64();
+
+        // If a write was undone, the last write that both reads have is the one that may have come back.
+        let is_undone = witness.txn.precedes(read.txn);
+        let pairs = witness.tokens.iter().zip(&read.tokens);
+        let last_common = pairs.take_while(|(first, second)| first == second).last();
+        let Some((&restored, _)) = last_common.filter(|_| is_undone) else {
+            finding
+                .conclusions
+                .push(format!("The read that began at {witness_start:.3} has {token}."));
+            return Finding { damaged_key: Some(key), ..finding };
+        };
+
+        finding.txns.extend(self.writer_of(Write { key, token: restored }));
+        finding.conclusions.push(format!(
+            "The read that began at {witness_start:.3} had {token}. Then {key} has gone back to the value that \
+             ends with {restored}. Was that write applied again? Or has a later transaction used an old value?"
+        ));
+        finding
+    }
+
+    fn writer_of(&self, wanted: Write<'_>) -> Option<&'a Txn> {
+        let is_wanted = |write: Write<'_>| write.key == wanted.key && write.token == wanted.token;
+        self.txns.iter().find(|txn| writes(txn).any(is_wanted))
     }
 
     /// Finds an earlier read of the same key, such that neither value begins with the other.
