@@ -104,9 +104,10 @@ fn explanation_shows_that_a_backup_awaits_an_acknowledgment() {
 #[ignore = "long"]
 fn real_backup_takes_over_from_a_killed_primary() {
     let mut shell = Shell::start("solution");
-    shell.expect("put greeting hello", "ok");
-
     let primary = shell.await_log(&[1, 2, 3], "has acknowledged view");
+
+    // The transfer is over, so the backup has this write only if the primary forwards it.
+    shell.expect("put greeting hello", "ok");
     shell.expect(&format!("kill {primary}"), "killed");
     shell.expect("get greeting", r#""hello""#);
     shell.quit();
