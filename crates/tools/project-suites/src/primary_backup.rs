@@ -444,7 +444,7 @@ fn guess_primary(world: &mut Store) -> NodeId {
     world.append(client, GUESS_KEY);
 
     let primary = find_needed(world, client, client, &SERVERS);
-    world.tell(format!("{primary} seems to be the primary"));
+    world.tell(format!("the test guesses that {primary} is the primary, and may be wrong"));
     primary
 }
 
@@ -457,7 +457,7 @@ fn guess_roles(world: &mut Store) -> Roles {
     let candidates = others(primary);
     let backup = find_needed(world, client, primary, &candidates);
     let idle = if backup == candidates[0] { candidates[1] } else { candidates[0] };
-    world.tell(format!("{backup} seems to be the backup"));
+    world.tell(format!("the test guesses that {backup} is the backup, and may be wrong"));
     world.pass(QUIET_TIME);
     Roles { primary, backup, idle }
 }

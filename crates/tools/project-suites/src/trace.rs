@@ -152,6 +152,11 @@ impl<S: Subscriber> Layer<S> for Recorder {
         let text = String::new();
         let mut line = Event { time: now(), machine: running_machine(), kind, text, request: None };
         event.record(&mut line);
+
+        // `paxosrsm` numbers only groups that share a node. Its 0 is not the number that a project gives a group.
+        if event.metadata().target().starts_with("paxosrsm::") {
+            line.text = line.text.replace(" group=0", "");
+        }
         push(line);
     }
 }

@@ -166,6 +166,7 @@ impl<'a> History<'a> {
             return Finding { damaged_key: Some(key), ..finding };
         };
 
+        finding.txns.push(witness.txn);
         finding.txns.extend(self.writer_of(Write { key, token: restored }));
         finding.conclusions.push(format!(
             "The read that began at {witness_start:.3} had {token}. Then {key} has gone back to the value that \
