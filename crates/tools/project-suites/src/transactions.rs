@@ -67,6 +67,7 @@ const STAGES: &[Stage<Transaction>] = &[
             test_of!(clients_crash_while_a_group_is_cut_off, seeds: 2),
             test_of!(clients_crash_together_with_all_servers, seeds: 2),
             test_of!(paused_clients_wake_after_others_have_used_their_keys, seeds: 3),
+            test_of!(paused_servers_wake_after_their_transactions_have_ended, seeds: 3),
         ],
     },
     Stage {
@@ -406,6 +407,24 @@ fn paused_clients_wake_after_others_have_used_their_keys(world: &mut Store) {
         world.heal();
         world.resume();
         world.stop_loads();
+    }
+    world.finish();
+}
+
+fn paused_servers_wake_after_their_transactions_have_ended(world: &mut Store) {
+    let clients = world.add_staggered_clients();
+    let others = world.add_clients(CLIENTS);
+    for server in world.draws.shuffled(SERVERS) {
+        // A server may coordinate too. What it still sends arrives after its transactions have ended.
+        let sets = world.begin_staggered(&clients);
+        world.cut_off(&[server]);
+        world.pause(&[server]);
+        world.stop_loads();
+
+        world.heal();
+        world.resume();
+        world.pass(seconds(1));
+        world.read_and_write(&others, sets);
     }
     world.finish();
 }
