@@ -65,6 +65,7 @@ const STAGES: &[Stage<Operation>] = &[
             test_of!(snapshots_survive_power_cuts, seeds: 8),
             test_of!(log_is_compacted_only_after_the_snapshot_is_durable, seeds: 6),
             test_of!(server_that_was_down_catches_up, seeds: 8),
+            test_of!(snapshot_counts_as_installed_only_once_it_is_durable, seeds: 6),
         ],
     },
     Stage { title: "random faults", tests: &[test_of!(store_survives_random_faults, seeds: 40)] },
@@ -236,6 +237,22 @@ fn server_that_was_down_catches_up(world: &mut Store) {
         world.read_all_keys();
         world.restart(&[server]);
     }
+}
+
+fn snapshot_counts_as_installed_only_once_it_is_durable(world: &mut Store) {
+    let writers = world.add_clients(CLIENTS);
+    for server in world.draws.shuffled(&SERVERS) {
+        world.append(writers[0], "k0");
+        world.crash(&[server]);
+        write_large_values(world, &writers, COMPACTING_BYTES);
+
+        // The server needs the snapshot of another, and cannot sync it.
+        world.restart(&[server]);
+        world.crash_after_own_logs_hang(seconds(2));
+        world.restart(&SERVERS);
+        world.pass(seconds(1));
+    }
+    world.finish();
 }
 
 fn store_survives_random_faults(world: &mut Store) {
