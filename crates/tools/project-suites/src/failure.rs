@@ -1,8 +1,8 @@
 //! A broken rule, and its explanation on one screen.
 //!
 //! The explanation has the rule, the evidence, and the few events that can have led to it: the faults, the
-//! calls that carry a suspect value, those of the affected machine, the last ones that its servers have got,
-//! and the design's own log.
+//! calls that carry a suspect value, the calls of the affected machine, earlier calls that may have undone a
+//! write, and the design's own log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -140,9 +140,10 @@ impl Failure {
 
     /// Returns the indices of the calls that may have undone a write, oldest first.
     ///
-    /// Such a call does not carry the write: it is a late copy of an older state, for example. It has arrived
-    /// between the write and the operation that shows the failure, at a server which that operation has asked.
-    /// There may be thousands of those calls, so only the last one of each kind is returned.
+    /// For example, a backup gets an append, and then a late copy of an older state. The backup is promoted, and
+    /// answers a get without the append. The copy carries no suspect value, so it is found by time and place: it
+    /// has arrived between the append and the get, at a server that the get has asked. Thousands of calls may fit
+    /// that description, so only the last one of each kind is returned.
     fn earlier_calls(&self, events: &[Event]) -> Vec<usize> {
         let asked_servers: BTreeSet<NodeId> = events
             .iter()

@@ -247,7 +247,7 @@ fn backup_without_the_state_does_not_take_over(world: &mut Store) {
 }
 
 fn backup_without_the_state_does_not_take_over_after_an_idle_time(world: &mut Store) {
-    // Busy clients reach both servers, so a design can send its state through them.
+    // Clients reach both servers, so a design could send its state to the backup through busy clients.
     let roles = guess_roles(world);
     let client = world.add_client();
     world.append(client, "k0");

@@ -246,7 +246,7 @@ fn snapshot_counts_as_installed_only_once_it_is_durable(world: &mut Store) {
         world.crash(&[server]);
         write_large_values(world, &writers, COMPACTING_BYTES);
 
-        // The server needs the snapshot of another, and cannot sync it.
+        // The server must install a peer's snapshot, but the sync of that snapshot never ends.
         world.restart(&[server]);
         world.crash_after_own_logs_hang(seconds(2));
         world.restart(&SERVERS);

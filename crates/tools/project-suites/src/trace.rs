@@ -153,7 +153,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
         let mut line = Event { time: now(), machine: running_machine(), kind, text, request: None };
         event.record(&mut line);
 
-        // `paxosrsm` numbers only groups that share a node. Its 0 is not the number that a project gives a group.
+        // `paxosrsm` logs `group=0` for every group of a project, which contradicts the project's own numbers.
         if event.metadata().target().starts_with("paxosrsm::") {
             line.text = line.text.replace(" group=0", "");
         }

@@ -415,7 +415,8 @@ fn paused_servers_wake_after_their_transactions_have_ended(world: &mut Store) {
     let clients = world.add_staggered_clients();
     let others = world.add_clients(CLIENTS);
     for server in world.draws.shuffled(SERVERS) {
-        // A server may coordinate too. What it still sends arrives after its transactions have ended.
+        // A design may coordinate on its servers. The requests of a paused coordinator, such as one for a lock,
+        // then arrive after another server has ended the transaction.
         let sets = world.begin_staggered(&clients);
         world.cut_off(&[server]);
         world.pause(&[server]);

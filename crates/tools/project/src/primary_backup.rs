@@ -218,7 +218,7 @@ async fn ping(host: Host, views: watch::Sender<View>, acknowledged: watch::Sende
 
 fn log_new_view(view: View) {
     match (view.role, view.backup) {
-        // A failure shows this line, so that a missing acknowledgment is more than a line that is not there.
+        // Without this line, the log of a primary that never acknowledges would have no hint of that bug.
         (Role::Primary, Some(backup)) => tracing::info!(
             "hears of {view}, and is primary; until it calls `acknowledge({})`, {backup} cannot be promoted",
             view.number

@@ -1,7 +1,7 @@
 //! A design in which the clients relay the primary's whole state to the backup, after each operation.
 //!
-//! It is here because busy clients repair its backup. That hides bugs which the solution's mutants show
-//! at once, so the verdict has to find them while the clients are idle.
+//! Each operation thus repairs a backup whose state is old or empty. A bug in the state transfer, which the
+//! solution would show at once, stays hidden here unless a test keeps the clients idle.
 
 use std::time::Duration;
 

@@ -91,7 +91,7 @@ impl Client<Transaction> for WatchdogClient {
     }
 }
 
-/// A design that writes an old value again, as a commit does that carries its values and is applied twice.
+/// A design that writes an old value again. A commit that carries its values does so if it is applied twice.
 pub struct RepeatsWrites;
 
 impl Design for RepeatsWrites {

@@ -90,7 +90,7 @@ fn early_acknowledgment_is_caught_although_clients_relay_the_state() {
 #[test]
 #[ignore = "long"]
 fn explanation_shows_the_late_copy_that_has_undone_a_write() {
-    // The copy does not carry the write that is lost. Only its line counts a second arrival.
+    // The line of the late copy is the only one that ends with these words.
     Judge::new("relayed-takes-older-state").assert_fails(3, "(2 times so far)");
 }
 
