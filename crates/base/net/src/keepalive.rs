@@ -54,7 +54,10 @@ impl Keepalive {
         Self { client, ping: Mutex::default(), answered_at: Arc::default() }
     }
 
-    /// Waits for `call`. Gives up once no ping was answered for `timeout`, or at the end of `period`.
+    /// Waits for `call`, at most until the end of `period`.
+    ///
+    /// Sends a ping after half of `timeout` in silence, and gives up if the server stays silent for the
+    /// other half. That half counts from the ping, because a busy caller may send it late.
     pub(crate) async fn wait<T>(
         &self,
         mut call: impl Future<Output = T> + Unpin,
@@ -70,7 +73,7 @@ impl Keepalive {
             }
 
             self.send(ping);
-            let give_up_at = period.end.min(heard_at + timeout);
+            let give_up_at = period.end.min(Instant::now() + timeout / 2);
             if let Ok(reply) = timeout_at(give_up_at, &mut call).await {
                 return Some(reply);
             }

@@ -1,9 +1,9 @@
 //! How long an attempt with pings waits for a reply that never comes. Its own timeout is 200 ms.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use net::{CallError, MemoryNetwork, Retries, limits::MAX_ATTEMPT_TIMEOUT};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::echo_service::{Connected, EchoClient, Request, SERVER, connected};
 
@@ -36,4 +36,19 @@ async fn attempt_gives_up_on_an_unhealthy_or_silent_server_within_its_timeout() 
     };
     let (time, ()) = tokio::join!(time_to_give_up(&peers, Duration::MAX), cut_off);
     assert!((1000..=1200).contains(&time.as_millis()), "{time:?}");
+}
+
+/// A caller whose thread is busy sends its ping late. That delay says nothing about the server.
+#[tokio::test(start_paused = true)]
+async fn attempt_waits_for_the_answer_to_a_late_ping() {
+    let Connected { faults: _faults, server: _server, peers } =
+        connected(MemoryNetwork::new()).await;
+    let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);
+    let mut attempt = pin!(time_to_give_up(&peers, Duration::from_secs(5)));
+
+    // The attempt begins, and is then not polled until its timeout has passed.
+    timeout(Duration::from_millis(1), &mut attempt).await.unwrap_err();
+    sleep(Duration::from_millis(300)).await;
+
+    assert_eq!(attempt.await.as_secs(), 5);
 }
