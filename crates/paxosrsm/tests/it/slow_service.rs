@@ -7,7 +7,10 @@ use paxosrsm::{Client, NodeId, ReadError, Service};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, advance, sleep, timeout};
 
-use super::service::{Group, leader};
+use super::{
+    queue::until,
+    service::{Group, leader, statuses},
+};
 
 thread_local! {
     /// The calls of `apply` and `query` on all replicas.
@@ -73,8 +76,17 @@ async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Sl
     join_all(clients.iter().cycle().take(128).map(repeat)).await;
     let rate = requests.get() / start.elapsed().as_secs();
 
+    // A repeated attempt may still be on its way, and a follower can be many seconds behind the leader.
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(leader(&clients[0]).await.consensus.term, term, "there was an election");
+    let end = leader(&clients[0]).await.consensus;
+    until("all replicas to apply the log", async || {
+        let replicas = statuses(&clients[0]).await;
+        let finished = replicas.iter().filter(|replica| replica.applied >= end.committed);
+        (finished.count() == 3).then_some(())
+    })
+    .await;
+
+    assert_eq!(end.term, term, "there was an election");
     assert_eq!(CALLS.get(), requests.get() * calls, "a request was executed again");
     assert!(rate >= 70, "{rate} requests a second");
 }
