@@ -72,6 +72,12 @@ impl Keepalive {
                 return Some(reply);
             }
 
+            // The server may have answered the ping of another call.
+            if let Some(answered_at) = self.answered_between(heard_at, period.end) {
+                heard_at = answered_at;
+                continue;
+            }
+
             self.send(ping);
             let give_up_at = period.end.min(Instant::now() + timeout / 2);
             if let Ok(reply) = timeout_at(give_up_at, &mut call).await {
@@ -79,12 +85,13 @@ impl Keepalive {
             }
 
             // The timeout starts again if the server has answered a ping in the meantime.
-            let answered_at = (*lock(&self.answered_at))?;
-            if answered_at <= heard_at || answered_at >= period.end {
-                return None;
-            }
-            heard_at = answered_at;
+            heard_at = self.answered_between(heard_at, period.end)?;
         }
+    }
+
+    /// Returns the time of the latest answer to a ping, if it is after `start` and before `end`.
+    fn answered_between(&self, start: Instant, end: Instant) -> Option<Instant> {
+        lock(&self.answered_at).filter(|answered_at| start < *answered_at && *answered_at < end)
     }
 
     /// Sends a ping, unless one is in flight.

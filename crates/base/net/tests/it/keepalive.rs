@@ -52,3 +52,23 @@ async fn attempt_waits_for_the_answer_to_a_late_ping() {
 
     assert_eq!(attempt.await.as_secs(), 5);
 }
+
+#[tokio::test(start_paused = true)]
+async fn timeout_counts_from_the_answer_to_the_ping_of_another_attempt() {
+    let Connected { faults, server: _server, peers } = connected(MemoryNetwork::new()).await;
+    let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);
+
+    // The first attempt's ping is answered after 100 ms, which is 10 ms after the second has begun.
+    let first = async {
+        let attempt = time_to_give_up(&peers, Duration::MAX);
+        timeout(Duration::from_millis(110), attempt).await.unwrap_err();
+        faults.isolate("n1");
+    };
+    let second = async {
+        sleep(Duration::from_millis(90)).await;
+        time_to_give_up(&peers, Duration::MAX).await
+    };
+
+    let ((), time) = tokio::join!(first, second);
+    assert_eq!(time.as_millis(), 10 + 200);
+}
