@@ -114,7 +114,7 @@ pub use identity::Identity;
 pub use limits::ConnectionLimits;
 pub use network::{
     Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork, configure_accepted,
-    unread,
+    listen_when_free, unread,
 };
 pub use peers::{
     ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,

@@ -76,6 +76,13 @@ impl ByteStream for TcpStream {
     }
 }
 
+#[cfg(unix)]
+impl ByteStream for tokio::net::UnixStream {
+    fn role(&self) -> Role {
+        Role::Node
+    }
+}
+
 impl ByteStream for DuplexStream {
     fn role(&self) -> Role {
         Role::Node
@@ -153,6 +160,25 @@ pub trait Network: Send + Sync + 'static {
     /// Connects to `addr`. Fails with `ConnectionRefused` if there is no listener, and with
     /// `NotFound` if the host is unknown.
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>>;
+}
+
+/// Listens on `addr`, and waits for up to half a second while that address is in use.
+///
+/// A server that was dropped closes its listener only when its runtime gets to the cancelled task. So a
+/// program that starts the server again at once can find the address still taken.
+pub async fn listen_when_free(network: &dyn Network, addr: &Addr) -> io::Result<Box<dyn Listener>> {
+    const MAX_WAIT: Duration = Duration::from_millis(500);
+    const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+    let retries = crate::Retries::new(MAX_WAIT);
+    loop {
+        let result = network.listen(addr).await;
+        let is_in_use =
+            result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+        if !is_in_use || !retries.back_off(RETRY_INTERVAL).await {
+            return result;
+        }
+    }
 }
 
 /// TCP sockets. Nagle's algorithm is disabled: messages are already batched, and a delayed segment

@@ -17,6 +17,31 @@ async fn tcp_network_conforms() {
     conformance::network(Arc::new(TcpNetwork)).await;
 }
 
+#[cfg(unix)]
+#[tokio::test]
+async fn unix_stream_is_a_connection() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let (near, mut far) = tokio::net::UnixStream::pair().unwrap();
+    let mut connection: net::Connection = Box::new(near);
+    connection.write_u8(7).await.unwrap();
+    assert_eq!((far.read_u8().await.unwrap(), connection.role()), (7, net::Role::Node));
+}
+
+#[tokio::test(start_paused = true)]
+async fn listening_waits_half_a_second_for_an_address_in_use() {
+    let network = MemoryNetwork::new();
+    let addr = "n1".into();
+    let first = network.listen(&addr).await.unwrap();
+    let start = Instant::now();
+    assert!(net::listen_when_free(&network, &addr).await.is_err());
+    assert_eq!(start.elapsed().as_millis() / 100, 5);
+
+    let free = async { drop(first) };
+    let (second, ()) = tokio::join!(biased; net::listen_when_free(&network, &addr), free);
+    assert_eq!(second.unwrap().addr(), addr);
+}
+
 #[tokio::test]
 async fn memory_network_conforms() {
     conformance::network(Arc::new(MemoryNetwork::new())).await;
