@@ -63,6 +63,10 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         ensure!(!EXCLUDED.contains(&name), "the default features of paxos build {name}");
     }
 
+    let tree = "tree --package synod-paxos --no-default-features --target wasm32-unknown-unknown";
+    let tree = stdout(cargo(&copy).args(tree.split(' ')).args(["--edges", "normal"]))?;
+    ensure!(!tree.contains("rustix"), "paxos needs rustix, which does not compile for wasm32");
+
     for check in CHECKS {
         let mut cargo = cargo(&copy);
         cargo.env("CARGO_TARGET_DIR", copy.join("target")).env("RUSTDOCFLAGS", "-D warnings");
