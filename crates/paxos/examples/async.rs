@@ -14,7 +14,7 @@ use std::{
 };
 
 use paxos::{
-    Config, Event, FileStorage, NodeId, RequestError, SnapshotFile,
+    Applied, Config, Event, FileStorage, NodeId, RequestError, SnapshotFile,
     server::{self, Events, Handle},
 };
 use tokio::{
@@ -38,8 +38,8 @@ struct Replica {
 /// The replicated state.
 #[derive(Default)]
 struct Counter {
-    /// The index of the last command in `total`.
-    applied: u64,
+    /// The last command in `total`.
+    applied: Applied,
     total: u64,
 }
 
@@ -81,9 +81,9 @@ fn handle_events(
     let runtime = runtime::Handle::current();
     while let Some(event) = runtime.block_on(events.recv())? {
         match event {
-            Event::Committed { index, command, client } => {
+            Event::Committed { group, index, command, client } => {
                 counter.total += u64::from_le_bytes(command[..].try_into()?);
-                counter.applied = index;
+                counter.applied = Applied { group, index };
                 if let Some(client) = client {
                     _ = client.send(Ok(counter.total));
                 }
@@ -93,18 +93,18 @@ fn handle_events(
             Event::CompactionDue => {
                 let bytes = counter.total.to_le_bytes();
                 snapshots.write(counter.applied, |file| file.write_all(&bytes))?;
-                node.compact(counter.applied);
+                node.compact(counter.applied.index);
             }
             Event::SnapshotRequested { by } => {
-                if let Some((index, file)) = snapshots.read()? {
-                    node.send_snapshot(by, index, file);
+                if let Some((saved, file)) = snapshots.read()? {
+                    node.send_snapshot(by, saved.index, file);
                 }
             }
             Event::SnapshotChunk(chunk) => {
                 let is_complete = snapshots.receive(chunk)?;
                 if is_complete {
                     counter = restore(&snapshots)?;
-                    node.snapshot_installed(counter.applied);
+                    node.snapshot_installed(counter.applied.index);
                     println!("{id} installed a snapshot with the total {}", counter.total);
                 }
             }

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use paxos::{Config, Error, Event, MemoryStorage, Message, Node, NodeId, RequestError};
+use paxos::{Applied, Config, Error, Event, MemoryStorage, Message, Node, NodeId, RequestError};
 
 /// The channel on which a client waits for the new total.
 type Client = Sender<Result<u64, RequestError>>;
@@ -15,7 +15,7 @@ enum Input {
 /// Runs the node `id`. `nodes` has the senders to the inboxes of the nodes 1, 2 and 3.
 fn run(id: NodeId, inbox: &Receiver<Input>, nodes: &[Sender<Input>]) -> Result<(), Error> {
     let config = Config::new(id, [1, 2, 3].map(NodeId));
-    let mut node = Node::open(config, MemoryStorage::default(), 0)?;
+    let mut node = Node::open(config, MemoryStorage::default(), Applied::NOTHING)?;
     let mut total = 0;
     loop {
         // Wait for one input or for the node's next timer, then take what else has arrived.

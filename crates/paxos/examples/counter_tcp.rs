@@ -23,7 +23,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use paxos::{Config, Event, FileStorage, Message, Node, NodeId, RequestError, SnapshotFile};
+use paxos::{
+    Applied, Config, Event, FileStorage, Message, Node, NodeId, RequestError, SnapshotFile,
+};
 
 /// The capacity of the inbox and of each peer's queue, in messages.
 const QUEUE_CAPACITY: usize = 1000;
@@ -50,8 +52,8 @@ enum Input {
 /// The replicated state.
 #[derive(Default)]
 struct Counter {
-    /// The index of the last command in `total`.
-    applied: u64,
+    /// The last command in `total`.
+    applied: Applied,
     total: u64,
 }
 
@@ -121,10 +123,10 @@ impl Server {
         match event {
             // Never wait for a peer here. The node repeats what is lost.
             Event::Send(message) => _ = peers[&message.to()].try_send(message),
-            Event::Committed { index, command, client } => {
+            Event::Committed { group, index, command, client } => {
                 let amount = u64::from_le_bytes(command[..].try_into()?);
                 counter.total = counter.total.wrapping_add(amount);
-                counter.applied = index;
+                counter.applied = Applied { group, index };
                 if let Some(client) = client {
                     _ = client.send(Ok(counter.total));
                 }
@@ -138,18 +140,18 @@ impl Server {
             Event::CompactionDue => {
                 let bytes = counter.total.to_le_bytes();
                 snapshots.write(counter.applied, |file| file.write_all(&bytes))?;
-                node.compact(counter.applied);
+                node.compact(counter.applied.index);
             }
             Event::SnapshotRequested { by } => {
-                if let Some((index, file)) = snapshots.read()? {
-                    node.send_snapshot(by, index, file);
+                if let Some((saved, file)) = snapshots.read()? {
+                    node.send_snapshot(by, saved.index, file);
                 }
             }
             Event::SnapshotChunk(chunk) => {
                 let is_complete = snapshots.receive(chunk)?;
                 if is_complete {
                     *counter = restore(snapshots)?;
-                    node.snapshot_installed(counter.applied);
+                    node.snapshot_installed(counter.applied.index);
                     eprintln!("{id} installed a snapshot with the total {}", counter.total);
                 }
             }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use paxos::{
-    Config, Event, MemoryStorage, NodeId, RequestError,
+    Applied, Config, Event, MemoryStorage, NodeId, RequestError,
     server::{self, Events, Handle},
 };
 use tokio::{sync::oneshot, task::JoinHandle, time::sleep};
@@ -40,7 +40,8 @@ struct Group {
 impl Group {
     async fn start(&mut self, config: Config) -> Result<(), Box<dyn Error>> {
         let id = config.me;
-        let (node, events) = server::start(config, None, MemoryStorage::default(), 0).await?;
+        let (node, events) =
+            server::start(config, None, MemoryStorage::default(), Applied::NOTHING).await?;
         let task = tokio::spawn(apply_commands(events));
         self.replicas.insert(id, Replica { node, task });
         Ok(())

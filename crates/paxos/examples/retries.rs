@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, error::Error, thread};
 
-use paxos::{Config, Event, MemoryStorage, Message, Node, NodeId, RequestError};
+use paxos::{Applied, Config, Event, MemoryStorage, Message, Node, NodeId, RequestError};
 
 /// The new total, or the reason why a node cannot report it.
 type Reply = Result<u64, RequestError>;
@@ -142,7 +142,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let ids = [1, 2, 3].map(NodeId);
     let mut group = Group { replicas: BTreeMap::new(), unreachable: None };
     for id in ids {
-        let node = Node::open(Config::new(id, ids), MemoryStorage::default(), 0)?;
+        let node = Node::open(Config::new(id, ids), MemoryStorage::default(), Applied::NOTHING)?;
         group.replicas.insert(id, Replica { id, node, counter: Counter::default() });
     }
 

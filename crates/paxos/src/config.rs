@@ -47,8 +47,11 @@ pub struct Config {
     /// configured at A, is moved to B, and returns to A. Without this option, a restarted node takes
     /// its entry A to be outdated, and calls B.
     pub are_addresses_current: bool,
-    /// A description of the initial state. Founders with different ones do not form a group. Default:
-    /// empty.
+    /// A description of the initial state, such as the checksum of the database from which the group
+    /// starts. Default: empty.
+    ///
+    /// Founders with different origins do not form a group, and a node with another origin cannot
+    /// [join](Self::join). Only these descriptions are compared, and not the states.
     pub origin: String,
     /// Whether a majority of the [`members`](Self::members) is enough for the first start of the group.
     /// The other founders catch up when they arrive. Default: `false`, which needs all members.
@@ -238,6 +241,13 @@ pub struct Tuning {
     /// The total size of the values that a lagging node votes for while it can deliver none. It then
     /// catches up before it votes again. Default: 512 MiB.
     pub max_backlog_bytes: usize,
+    /// The bytes by which the log of a [`Node`](crate::Node) may grow while a compaction waits for a
+    /// peer that needs a snapshot. The log is in memory. Default: 1 GiB.
+    ///
+    /// It must exceed what the group writes while a peer downloads the snapshot, loads it and catches
+    /// up: with 5 MB/s and three minutes, that is 900 MB. At this bound the log is compacted, both
+    /// nodes log a warning, and the peer starts over.
+    pub max_held_bytes: u64,
 }
 
 impl Default for Tuning {
@@ -259,18 +269,24 @@ impl Default for Tuning {
             trailing_slots: 1024,
             trailing_bytes: 16 << 20,
             max_backlog_bytes: 512 << 20,
+            max_held_bytes: 1 << 30,
         }
     }
 }
 
 impl Tuning {
     /// Returns the defaults for a process that may use `bytes` of memory. The
-    /// [backlog](Self::max_backlog_bytes) then takes at most a sixteenth of that memory.
+    /// [backlog](Self::max_backlog_bytes) then takes at most a sixteenth of that memory, and the
+    /// [held log](Self::max_held_bytes) at most a quarter.
     #[must_use]
     pub fn for_memory(bytes: u64) -> Self {
         let default = Self::default();
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        Self { max_backlog_bytes: default.max_backlog_bytes.min(bytes / 16), ..default }
+        let backlog_bytes = usize::try_from(bytes / 16).unwrap_or(usize::MAX);
+        Self {
+            max_backlog_bytes: default.max_backlog_bytes.min(backlog_bytes),
+            max_held_bytes: default.max_held_bytes.min(bytes / 4),
+            ..default
+        }
     }
 
     fn validate(&self) -> Result<(), ConfigError> {

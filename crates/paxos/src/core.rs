@@ -10,6 +10,7 @@
 //! | linearizable reads | `read_index`, `lease` |
 //! | founding, and changes of the membership | `joining`, `membership`, `change`, `addresses` |
 //! | storage that was restored from a copy | `lost_votes` |
+//! | telling the operator why there is no leader | `diagnosis` |
 //! | the interface of [`Mode::Explicit`] | `instances` |
 
 #![deny(clippy::disallowed_methods)]
@@ -20,6 +21,7 @@ mod catch_up;
 mod change;
 mod compaction;
 mod delivery;
+mod diagnosis;
 mod election;
 mod heartbeat;
 mod instances;
@@ -51,7 +53,9 @@ pub use message::{
     MAX_RANGES, PeerRequest, Probe, ProbeReply, Reply, Request, Stamp, TimeoutNow, Watermark,
 };
 pub use record::{MAX_RECORD, NodeRecord, NotedAddress};
-pub use request::{Ack, Fate, Ignored, LocalRequest, Output, RequestError, RoleChangeReason};
+pub use request::{
+    Ack, Fate, Ignored, LocalRequest, NoLeader, Output, RequestError, RoleChangeReason,
+};
 pub use status::{PeerHealth, Status};
 
 use crate::{
@@ -65,6 +69,7 @@ use catch_up::CatchUp;
 use change::Change;
 use compaction::Compaction;
 use delivery::Delivery;
+use diagnosis::Diagnosis;
 use election::Election;
 use instances::InstanceState;
 use lease::Leases;
@@ -118,6 +123,7 @@ pub struct Paxos {
     compaction: Compaction,
     contacts: Contacts,
     delivery: Delivery,
+    diagnosis: Diagnosis,
     election: Election,
     founding: Founding,
     instances: InstanceState,
@@ -129,6 +135,8 @@ pub struct Paxos {
 
     /// Whether the node has begun to work with its membership.
     is_started: bool,
+    /// Whether the node was removed by a forced membership; see [`Output::LeftBehind`].
+    is_left_behind: bool,
     /// The time of the latest step.
     now: Time,
 }
@@ -431,6 +439,7 @@ impl Paxos {
         // the others update these variables on the way.
         let mut roster = None;
         let mut membership = Arc::<Membership>::default();
+        let mut is_left_behind = false;
         let mut addresses = Addresses::default();
         let mut known_votes = KnownVotes::new();
         let mut compaction = Compaction::new(applied);
@@ -444,7 +453,10 @@ impl Paxos {
                     return Some(record);
                 }
                 NodeRecord::Roster(saved) => roster = Some(*saved),
-                NodeRecord::Membership(saved) => membership = saved,
+                NodeRecord::Membership(saved) => {
+                    is_left_behind |= joining::leaves_behind(config.me, &membership, &saved);
+                    membership = saved;
+                }
                 NodeRecord::Addresses(noted) => addresses = Addresses { noted },
                 NodeRecord::Lease(_) | NodeRecord::KnownVotes(_) | NodeRecord::VotesLost => {}
             }
@@ -458,7 +470,8 @@ impl Paxos {
             addresses.note_again(&config, &membership);
         }
         known_votes.ask_voters(&membership, config.me);
-        let mut contacts = Contacts::default();
+        let founding = joining::recover_founding(&config, seed, roster, &membership)?;
+        let mut contacts = Contacts::new(founding.roster().origin_hash());
         contacts.get_mut(config.me).membership = Some(membership.number);
 
         // If the log starts after the application's state, only a peer can supply the slots in
@@ -471,7 +484,6 @@ impl Paxos {
 
         // A group whose only voter cannot lead would never have a leader. Before the group is
         // founded, its voters are the founders.
-        let founding = joining::recover_founding(&config, seed, roster)?;
         let is_only_voter = if membership.voters.is_empty() {
             founding.roster().founders.len() == 1
         } else {
@@ -489,6 +501,7 @@ impl Paxos {
             compaction,
             contacts,
             delivery: Delivery::new(delivered),
+            diagnosis: Diagnosis::default(),
             election: Election::new(seed),
             founding,
             instances: InstanceState::recover(&acceptor, &chosen_log),
@@ -498,6 +511,7 @@ impl Paxos {
             reads: Reads::default(),
             replication: Replication::default(),
             is_started: false,
+            is_left_behind,
             now: Time::ZERO,
             membership,
             acceptor,

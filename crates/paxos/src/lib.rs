@@ -12,7 +12,7 @@
 //! ```
 //! use std::sync::mpsc::{Receiver, Sender, channel};
 //!
-//! use paxos::{Config, Error, Event, MemoryStorage, Message, Node, NodeId, RequestError};
+//! use paxos::{Applied, Config, Error, Event, MemoryStorage, Message, Node, NodeId, RequestError};
 //!
 //! /// The channel on which a client waits for the new total.
 //! type Client = Sender<Result<u64, RequestError>>;
@@ -25,7 +25,7 @@
 //! /// Runs the node `id`. `nodes` has the senders to the inboxes of the nodes 1, 2 and 3.
 //! fn run(id: NodeId, inbox: &Receiver<Input>, nodes: &[Sender<Input>]) -> Result<(), Error> {
 //!     let config = Config::new(id, [1, 2, 3].map(NodeId));
-//!     let mut node = Node::open(config, MemoryStorage::default(), 0)?;
+//!     let mut node = Node::open(config, MemoryStorage::default(), Applied::NOTHING)?;
 //!     let mut total = 0;
 //!     loop {
 //!         // Wait for one input or for the node's next timer, then take what else has arrived.
@@ -150,17 +150,21 @@
 //! Call [`Node::report_unreachable`] for each message whose connection broke or was refused, as
 //! [`server`] does. By default the followers then campaign within 225 ms, not after 500 to 750 ms.
 //!
+//! **Can I use RPCs?** Yes. Send each message as a request with an empty response. To save calls, put
+//! a message into a response to its recipient if [`Message::is_reply`] is true.
+//!
 //! # Restarts and snapshots
 //!
 //! **Must my state be durable?** Not until you call [`Node::compact`]. The log is durable, and
 //! after a restart the node returns its commands again. A program may crash between any two calls.
 //!
-//! **What is `applied`?** This argument of [`Node::open`] is the `index` of the last command in the
-//! state that you start with, or 0 for the initial state. Save it atomically with that state.
+//! **What is `applied`?** This argument of [`Node::open`] names the last command in the state that you
+//! start with: its `group` and its `index`, which come with each [`Event::Committed`]. Save this
+//! [`Applied`] atomically with the state. For the initial state, pass [`Applied::NOTHING`].
 //! `compact(index)` lets the node discard the commands up to `index`.
 //!
 //! **What if my saved state is damaged?** Keep the log, and open the node with the group's initial
-//! state and `applied` 0. With [`SnapshotFile`], the code below does that. The node keeps its
+//! state and `Applied::NOTHING`. With [`SnapshotFile`], the code below does that. The node keeps its
 //! promises and votes, and fetches a peer's snapshot before it answers a request. If no peer
 //! sends one, it reports [`Event::StateMissing`]; a group of one gets [`Error::StateTooOld`].
 //!
@@ -172,13 +176,13 @@
 //!
 //! ```no_run
 //! # use std::io::{Read, Write};
-//! # use paxos::{Config, Event, FileStorage, Node, NodeId, SnapshotFile};
-//! /// Returns the index and the state of the latest snapshot.
-//! fn restore(snapshots: &SnapshotFile) -> std::io::Result<(u64, u64)> {
-//!     let Some((index, mut file)) = snapshots.read()? else { return Ok((0, 0)) };
+//! # use paxos::{Applied, Config, Event, FileStorage, Node, NodeId, SnapshotFile};
+//! /// Returns the last command and the state of the latest snapshot.
+//! fn restore(snapshots: &SnapshotFile) -> std::io::Result<(Applied, u64)> {
+//!     let Some((applied, mut file)) = snapshots.read()? else { return Ok((Applied::NOTHING, 0)) };
 //!     let mut total = [0; 8];
 //!     file.read_exact(&mut total)?;
-//!     Ok((index, u64::from_le_bytes(total)))
+//!     Ok((applied, u64::from_le_bytes(total)))
 //! }
 //!
 //! # let config = Config::new(NodeId(1), (1..=3).map(NodeId));
@@ -191,21 +195,22 @@
 //! // In each turn:
 //! while let Some(event) = node.poll()? {
 //!     match event {
-//!         Event::Committed { index, .. } => applied = index, // Also apply it, as above.
+//!         // Also apply the command, as above.
+//!         Event::Committed { group, index, .. } => applied = Applied { group, index },
 //!         Event::CompactionDue => {
 //!             snapshots.write(applied, |file| file.write_all(&total.to_le_bytes()))?;
-//!             node.compact(applied);
+//!             node.compact(applied.index);
 //!         }
 //!         Event::SnapshotRequested { by } => {
-//!             if let Some((index, file)) = snapshots.read()? {
-//!                 node.send_snapshot(by, index, file);
+//!             if let Some((saved, file)) = snapshots.read()? {
+//!                 node.send_snapshot(by, saved.index, file);
 //!             }
 //!         }
 //!         Event::SnapshotChunk(chunk) => {
 //!             let is_complete = snapshots.receive(chunk)?;
 //!             if is_complete {
 //!                 (applied, total) = restore(&snapshots)?;
-//!                 node.snapshot_installed(applied);
+//!                 node.snapshot_installed(applied.index);
 //!             }
 //!         }
 //!         _ => {} // Handle the other events as above.
@@ -214,27 +219,48 @@
 //! # Ok::<(), paxos::Error>(())
 //! ```
 //!
-//! **How do I found a new group from a saved state?** Indexes start again in a new group, so the
-//! old index means nothing there. Give every member an empty storage and the same state, saved in a
-//! new directory with index 0. Never open a new group with the old one or its index. In such a group,
-//! a member that finds no snapshot at all must not start: its initial state is not the empty one.
+//! **How large may the state be?** Its size does not matter to the node, and a program may take any
+//! time to load a snapshot. But the sender keeps its log, in memory, until the receiver has caught up.
+//! So [`Tuning::max_held_bytes`] (1 GiB) must exceed what the group writes in that time. Otherwise the
+//! receiver starts over again and again, and both nodes log why. If you need minutes to make a
+//! snapshot, answer the request at once, with a reader that returns `WouldBlock` until it has data.
+//!
+//! **What if a snapshot is unusable?** Keep your old state, and call [`Node::refuse_snapshot`] after
+//! the last chunk. Do not pass that chunk to [`SnapshotFile::receive`], which would replace your saved
+//! state. The node then asks another peer, and the same one again after a second at the earliest.
+//!
+//! **Can I start a node with the wrong state?** A state of another group gets [`Error::ForeignState`],
+//! and an initial state with another [`Config::origin`] gets [`Error::OtherOrigin`]. An older state of
+//! the same group is fine, and so is one that is ahead of the node's log. The node never sees your
+//! state itself, so **it cannot detect**:
+//!
+//! - a state that does not match its `Applied`, or that was changed by anything but the commands;
+//! - two different initial states that have the same `origin`, as they do if you leave it empty;
+//! - the state of a node that [`force_membership`](Node::force_membership) has left behind, because the
+//!   group keeps its identity;
+//! - with [`Config::can_found_with_majority`], an earlier group with the same members and `origin`.
+//!
+//! **How do I found a new group from a saved state?** Indexes start again in a new group, so the old
+//! `Applied` means nothing there. Give every member an empty storage, the same state, saved in a new
+//! directory with `Applied::NOTHING`, and an [`origin`](Config::origin) that names this state. In such a
+//! group, a member that finds no snapshot at all must not start: its initial state is not the empty one.
 //!
 //! ```
-//! # use paxos::SnapshotFile;
+//! # use paxos::{Applied, SnapshotFile};
 //! # let dir = tempfile::tempdir()?;
 //! # let (old_path, new_path) = (dir.path().join("old"), dir.path().join("new"));
-//! # SnapshotFile::open(&old_path)?.write(700, |file| file.write_all(b"state"))?;
+//! # SnapshotFile::open(&old_path)?.write(Applied { index: 700, ..Applied::NOTHING }, |file| file.write_all(b"state"))?;
 //! let old_snapshots = SnapshotFile::open(old_path)?;
-//! let (index, mut state) = old_snapshots.read()?.expect("an intact snapshot");
-//! assert!(index > 0, "only the initial state is intact: take another member's snapshot");
+//! let (applied, mut state) = old_snapshots.read()?.expect("an intact snapshot");
+//! assert!(applied.index > 0, "only the initial state is intact: take another member's snapshot");
 //!
 //! let mut new_snapshots = SnapshotFile::open(&new_path)?;
-//! new_snapshots.write(0, |file| {
+//! new_snapshots.write(Applied::NOTHING, |file| {
 //!     std::io::copy(&mut state, file)?;
 //!     Ok(())
 //! })?;
 //! # drop(new_snapshots);
-//! # assert_eq!(SnapshotFile::open(new_path)?.read()?.map(|(index, _)| index), Some(0));
+//! # assert_eq!(SnapshotFile::open(new_path)?.read()?.map(|(saved, _)| saved.index), Some(0));
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
@@ -243,7 +269,27 @@
 //! start, which therefore **needs all of them**. A node that returns with other storage, such as a
 //! new [`MemoryStorage`], gets [`Error::StorageLost`]. The others go on while they are a majority,
 //! and can [replace](#changing-the-members) it. With [`Config::can_found_with_majority`], a majority
-//! is enough for the first start, but an emptied storage can break agreement.
+//! is enough for the first start, but an emptied storage can break agreement. The only founder of a
+//! group has nobody to ask: with neither log nor state, it founds a new group.
+//!
+//! # Operating a group
+//!
+//! **What does a node log?** Through [`tracing`], with the target `paxos`: elections and their reasons,
+//! changes of the members, and transfers of snapshots. Faults have the level `WARN` or `ERROR`, and name
+//! their cause. One sentence appears at most three times a minute. A [`server`] also logs its
+//! connections, with the target `net`.
+//!
+//! ```text
+//! WARN paxos: n2 knows no leader, because n1 has not answered for an election timeout
+//! INFO paxos: n2 started an election, because no voter that it reaches has a healthy leader
+//! INFO paxos: n2 became the leader with ballot 2.2
+//! WARN paxos: n2 cannot send a snapshot to n3: reading the snapshot has failed: bad page 7
+//! ```
+//!
+//! **What if my program hangs or falls behind?** A program that stops calling `poll` is silent, and
+//! another node takes over. If you apply commands on another thread, call [`Node::set_behind`] while
+//! that thread lags; [`server`] does so while events stay unread. The leadership then goes to a node
+//! that can serve.
 //!
 //! # Changing the members
 //!
@@ -264,14 +310,16 @@
 //! | shut a leader down | [`Node::resign`], then poll until another node leads |
 //! | keep a small voter from leading | turn its [`Config::can_lead`] off |
 //!
-//! **What does the new node start from?** From the state with which the founders started, and
-//! `applied` 0. **If that was a saved state, the new node needs it too**; nothing checks this. It then
-//! gets the log from its peers, or a snapshot if they have compacted theirs. See the example `replace`.
+//! **What does the new node start from?** From the state with which the founders started, their
+//! [`Config::origin`], and `Applied::NOTHING`. **If that was a saved state, the new node needs it too.**
+//! It then gets the log from its peers, or a snapshot if they have compacted theirs. See the example
+//! `replace`.
 //!
 //! **Why was a change refused?** [`RequestError::Refused`] holds a [`ChangeError`]. Retry `Pending`
-//! and `Lagging`. The leader also refuses a change that would leave no healthy majority;
-//! [`Status::peers`] shows which member is silent or behind. A leader that is asked to remove itself
-//! hands over and fails the request with `NotLeader`, so ask its successor.
+//! and `Lagging`, which has 0 slots if only the learner's program is behind. The leader also refuses a
+//! change that would leave no healthy majority; [`Status::peers`] shows which member is silent or
+//! behind. A leader that is asked to remove itself hands over and fails the request with `NotLeader`,
+//! so ask its successor.
 //!
 //! **What if a majority is lost for good?** Then no change can be chosen. Stop all nodes, and call
 //! [`Node::force_membership`] on the survivor with the highest [`Status::committed`]. It goes on as
@@ -305,6 +353,8 @@
 //! - There are no leader priorities. A voter either [can lead](Config::can_lead) or cannot.
 //! - The default feature `files` needs Unix. With `default-features = false` and your own [`Storage`],
 //!   the crate also compiles for Windows, where it has not been tested.
+//! - Without default features, the crate also compiles for `wasm32-unknown-unknown`. That target has no
+//!   clock and no randomness, so use a [`RawNode`](raw_node::RawNode) with a [`Config::seed`].
 //! - The crate has not been used in production.
 //!
 //! # Compared with other libraries
@@ -321,6 +371,7 @@
 //! | a voter that never leads | optional | only a low priority | optional, but a transfer overrides it | only a low priority |
 //! | reads under a leader lease | optional | no | optional | optional |
 //! | linearizable reads on followers | the program asks the leader for an index | no | the program asks the leader for an index | yes |
+//! | the log since the last snapshot | all in memory | read from the storage | read from the storage | read from the storage |
 //! | storage interface | 2 required methods | 20 methods | 4 traits | 6 methods to read |
 //! | persist before send is ensured by | types | blocking storage calls | the library | the program |
 //! | a client's answer | comes with its command | the program searches the log | a future | the program keeps a map |
@@ -328,15 +379,22 @@
 //! | the first start needs | all members, or optionally a majority | a quorum | a quorum | a majority |
 //! | member with an emptied disk | is refused; with that option, a founder can vote | can vote | can vote | can vote |
 //!
+//! Products on openraft use four things that `paxos` lacks:
+//!
+//! - **A log that is read back from the disk.** Here a lagging peer is served from memory or by a snapshot.
+//! - **Ids of 64 bits, or reused ones.** A [`NodeId`] has 16 bits, and a removed id is retired for good.
+//! - **More than four learners.**
+//! - **Demotion.** A voter cannot become a learner again. Remove it, and add a node with a new id.
+//!
 //! # Where to read on
 //!
 //! [`agreement`] explains the rules of the protocol and holds their code. The [`core`] decides when
 //! to apply them. Programs need neither. Between the two, read the example `multi_paxos`: a whole
 //! node in one file.
 //!
-//! The source has three more folders. `production/` has [`founding`], [`replace`] and [`snapshot`],
-//! which `paxosrsm` uses too. `library/` has [`Node`] and the other interfaces of this page, which
-//! the datastore does not use. `testing/` has the simulated group and the suite for storages.
+//! The source has three more folders. `production/` has [`founding`], [`notice`], [`replace`] and
+//! [`snapshot`], which `paxosrsm` uses too. `library/` has [`Node`] and the other interfaces of this
+//! page, which the datastore does not use. `testing/` has the simulated group and the suite for storages.
 
 // The text above links to the items of all features.
 #![cfg_attr(
@@ -356,13 +414,14 @@ mod production;
 pub mod testing;
 mod value;
 
-pub use agreement::{ChangeError, Member, Membership, MembershipChange, Slot};
+pub use agreement::{ChangeError, GroupIdentity, Member, Membership, MembershipChange, Slot};
 pub use bytes::Bytes;
 pub use config::{Config, ConfigError, MAX_COMMAND_BYTES, MAX_VALUE, Mode, Tuning};
 pub use core::{Fate, PeerHealth, RequestError, Status};
 #[cfg(feature = "net")]
 pub use library::server;
 pub use library::{
+    applied::Applied,
     error::Error,
     event::{Event, NodeStatus},
     instances::Instances,
@@ -373,7 +432,7 @@ pub use library::{
 };
 #[cfg(feature = "files")]
 pub use library::{file_storage::FileStorage, snapshot_file::SnapshotFile};
-pub use production::{founding, replace, snapshot};
+pub use production::{founding, notice, replace, snapshot};
 pub use protocol::{DiskId, NodeId, Rng, Time};
 pub use value::Value;
 /// The crate below [`FileStorage`], for its options.

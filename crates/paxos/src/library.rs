@@ -11,8 +11,9 @@
 //!
 //! `instances.rs` wraps a node for agreements that the program numbers. `event.rs`, `error.rs` and
 //! `message.rs` define what a node returns. `storage.rs` and `file_storage.rs` keep the log, and
-//! `snapshot_file.rs` keeps the program's state.
+//! `snapshot_file.rs` keeps the program's state, which `applied.rs` ties to that log.
 
+pub(crate) mod applied;
 pub(crate) mod error;
 pub(crate) mod event;
 #[cfg(feature = "files")]

@@ -35,9 +35,12 @@
 //! - Nodes pause, and crash between any two calls or during a write. They restart from their last
 //!   saved state, or catch up from a peer's snapshot. In [`simulate`], a saved state may be lost.
 //! - Disks stall, clocks drift, the leadership moves, and a node starts with empty storage.
+//! - A program hangs, loads a snapshot for seconds, or refuses one. The log that is held for its download
+//!   reaches [its bound](crate::Tuning::max_held_bytes).
 //! - **A client repeats a command whose outcome is unknown**, so `apply` may get it twice.
 //!
-//! Then the faults end, and all replicas must catch up.
+//! Then the faults end, and all replicas must catch up. At last the leader's program hangs, and another
+//! node must take over.
 //!
 //! With [`simulate_with_replacements`] an operator meanwhile replaces nodes, and lets the group
 //! grow and shrink. The faults last until three nodes were lost for good and replaced. So new nodes
@@ -115,6 +118,18 @@ pub struct Coverage {
     pub restarts_without_state: u64,
     /// The snapshots that nodes installed from a peer.
     pub snapshots: u64,
+    /// The snapshots that programs refused.
+    pub refused_snapshots: u64,
+    /// The snapshots that a program took up to 8 s to load or refuse.
+    pub slow_loads: u64,
+    /// The compactions that waited for a peer which needed a snapshot.
+    pub deferred_compactions: u64,
+    /// The peers for which the log was no longer kept, because it had reached `max_held_bytes`.
+    pub exceeded_holds: u64,
+    /// The times that a program hung during the faults.
+    pub hangs: u64,
+    /// The leaders whose program hung after the faults, until another node had served.
+    pub hung_leaders: u64,
     /// The nodes that were refused because they started with empty storage.
     pub refused_nodes: u64,
     /// The nodes that were lost for good and replaced. Like the next three, a replacement counts only

@@ -11,6 +11,8 @@
 //! queue $members replace 3 4 127.0.0.1:7004
 //! queue $members pop
 //! ```
+//!
+//! A group of only one node starts with `found` the first time, and with `serve` from then on.
 
 use std::collections::VecDeque;
 
@@ -51,14 +53,14 @@ impl Service for Queue {
 }
 
 const USAGE: &str = "usage: queue MEMBERS \
-    (serve ID DIR | join ID DIR | push JOB | pop | list | replace OLD NEW ADDRESS)";
+    ((serve | found | join) ID DIR | push JOB | pop | list | replace OLD NEW ADDRESS)";
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
     match *args {
-        [members, mode @ ("serve" | "join"), id, dir] => {
+        [members, mode @ ("serve" | "found" | "join"), id, dir] => {
             let builder = Server::builder(id.parse()?, members.parse()?);
-            serve(builder.data(dir).join(mode == "join")).await
+            serve(builder.data(dir).join(mode == "join").found_alone(mode == "found")).await
         }
         [members, ref request @ ..] => call(members, request).await,
         [] => anyhow::bail!(USAGE),

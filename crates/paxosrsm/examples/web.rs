@@ -1,11 +1,10 @@
 //! Seat booking over HTTP, with a replica in each process. A hold expires after 10 seconds.
 //!
-//! A node that lists only itself founds a group, and each further one adds itself. Once the group has
-//! grown, restart node 1 with the others in its list: otherwise it would found a second group if its
-//! directory were lost.
+//! The first node lists only itself, and founds the group with `--found`. Leave that flag out at its later
+//! starts. Each further node adds itself.
 //!
 //! ```text
-//! cargo run --example web -- 1 data/1 127.0.0.1:8001 1=127.0.0.1:7001
+//! cargo run --example web -- 1 data/1 127.0.0.1:8001 1=127.0.0.1:7001 --found
 //! cargo run --example web -- 2 data/2 127.0.0.1:8002 2=127.0.0.1:7002,1=127.0.0.1:7001
 //! cargo run --example web -- 3 data/3 127.0.0.1:8003 3=127.0.0.1:7003,1=127.0.0.1:7001
 //!
@@ -165,15 +164,16 @@ async fn expire_holds(app: &App) {
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let [id, dir, http, members] = *args else {
-        anyhow::bail!("usage: web ID DIR HTTP_ADDR MEMBERS")
+    let is_founding = args.ends_with(&["--found"]);
+    let [id, dir, http, members] = *args.strip_suffix(&["--found"]).unwrap_or(args) else {
+        anyhow::bail!("usage: web ID DIR HTTP_ADDR MEMBERS [--found]")
     };
     let id = id.parse()?;
     let members: NodeAddrs = members.parse()?;
     let is_joining = members.0.len() > 1;
 
     let listener = tokio::net::TcpListener::bind(http).await?;
-    let builder = Server::builder(id, members).data(dir).join(is_joining);
+    let builder = Server::builder(id, members).data(dir).join(is_joining).found_alone(is_founding);
     let server = builder.start(Seats::default()).await?;
     let addr = server.addr().clone();
     println!("http {} replica {addr}", listener.local_addr()?);

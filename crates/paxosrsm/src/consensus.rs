@@ -100,7 +100,7 @@ pub trait Consensus: Core<Output: TryInto<Output>> {
     }
 
     /// Reports, before each step, whether the replica needs long to apply the entries that were output.
-    /// Meanwhile the core should prefer another member as the next leader.
+    /// Meanwhile the core should prefer another member as the leader.
     fn set_behind(&mut self, _is_behind: bool) {}
 
     /// Prepares a shutdown: the core should hand over its leadership, and not lead again.
@@ -167,7 +167,8 @@ pub enum Output {
     },
     /// This member takes no further part in its group.
     Stopped(Stop),
-    /// A line for the operator's log. [`Level::ERROR`] means that a guarantee may be broken.
+    /// A line for the operator's log. [`Level::ERROR`] means that a guarantee may be broken. The
+    /// replica [limits](paxos::notice::Throttle) the repeats of a line.
     Notice(Level, String),
 }
 impl Immediate for Output {
@@ -180,6 +181,8 @@ impl Immediate for Output {
 pub enum Stop {
     /// Its group has removed it.
     Removed,
+    /// Its group was recovered from another member, and may lack commands that this one has.
+    LeftBehind,
     /// It has found that its log is an older copy.
     VotesLost,
     /// Its log is new, and its group does not accept it.
@@ -195,6 +198,14 @@ pub enum Stop {
      that knows the command", .0.0
 )]
 pub struct UndecodableCommand(pub Slot);
+
+/// The error of a node whose group has [gone on](crate::survivor) from another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the group was recovered without this node, which may have commands that the group has lost: \
+     keep its directory until you have compared the states"
+)]
+pub struct LeftBehind;
 
 /// A summary of a consensus core, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,6 +19,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use net::Caller;
+use paxos::notice::Throttle;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
@@ -48,7 +49,8 @@ pub struct Config {
     pub me: NodeId,
     /// The minimum number of applied command bytes between two snapshots. Default: 64 MiB.
     ///
-    /// The threshold rises with the size of the latest snapshot.
+    /// The threshold rises with the size of the latest snapshot. A second in `apply` counts as at least
+    /// 2 MiB, so that a restart need not apply a short log for hours.
     pub snapshot_bytes: u64,
 }
 
@@ -99,6 +101,7 @@ pub struct Replica<C> {
     /// The leader in the latest [`Output::Leader`].
     reported_leader: Option<NodeId>,
     has_subscriber: bool,
+    throttle: Throttle,
     /// The latest leader that this replica has known. It stays while there is no leader.
     latest_leader: Option<NodeId>,
     /// How often `latest_leader` has changed.
@@ -128,7 +131,8 @@ impl<C: Consensus> Replica<C> {
         };
 
         // Any replica can answer three kinds of request without the leader: that of a client with
-        // outdated members, the retry of an applied command, and a query that may be stale.
+        // outdated members, the retry of an applied command, and a query that may be stale. The last
+        // needs a member, because any other node has a state that is not the group's.
         if let (Some(known), Some(members)) = (request.membership.take(), &self.members)
             && members.is_newer_than(known)
         {
@@ -139,7 +143,7 @@ impl<C: Consensus> Replica<C> {
             self.reply_cached(responder, response, fx);
             return;
         }
-        if decoded.allows_stale_read {
+        if decoded.allows_stale_read && self.is_member() {
             if self.is_overloaded(now) {
                 // This error makes the client try another replica.
                 fx.reply_immediately(responder, RequestError::NotLeader(None));
@@ -189,7 +193,10 @@ impl<C: Consensus> Replica<C> {
         decoded: Decoded,
         fx: &mut Effects<Self>,
     ) {
-        if self.is_overloaded(now) {
+        // Waiting queries do not count against a command, which has its own share of the time.
+        let is_busy =
+            if request.is_command { self.is_behind(now) } else { self.is_overloaded(now) };
+        if is_busy {
             fx.reply_immediately(responder, RequestError::Busy);
             return;
         }
@@ -270,13 +277,19 @@ impl<C: Consensus> Replica<C> {
             }
             consensus::Output::Membership { membership, addresses } => {
                 self.members = Some(Members::new(&membership, &addresses));
+                self.release_holds(|peer, _| membership.member(peer).is_none(), now, fx);
                 fx.output_immediately(Output::Notice(Level::INFO, format!("has {membership}")));
                 fx.output_immediately(Output::Membership { membership, addresses });
             }
             consensus::Output::Stopped(reason) => self.stop(reason, fx),
-            consensus::Output::Notice(level, text) => {
-                fx.output_immediately(Output::Notice(level, text));
-            }
+            consensus::Output::Notice(level, text) => self.notice(now, level, text, fx),
+        }
+    }
+
+    /// Outputs a line for the operator's log, unless that line has appeared too often.
+    fn notice(&mut self, now: Time, level: Level, text: String, fx: &mut Effects<Self>) {
+        if let Some(line) = self.throttle.admit(now, text) {
+            fx.output_immediately(Output::Notice(level, line));
         }
     }
 
@@ -304,6 +317,7 @@ impl<C: Consensus> Replica<C> {
                 fx.output_immediately(Output::Executed { index, command, response });
             }
             entry.next_command += 1;
+            self.backlog.commands -= 1;
 
             // The reply to the client is among the scheduler's actions.
             self.run_actions(fx);
@@ -319,6 +333,7 @@ impl<C: Consensus> Replica<C> {
     fn on_entry_applied(&mut self, entry: Entry, fx: &mut Effects<Self>) {
         let index = self.applied;
         let Entry { commands, hash, bytes, .. } = entry;
+        let apply_time = self.backlog.take_apply_time();
         self.backlog.bytes -= bytes;
         self.applied = index.next();
         self.applied_hash = hash.unwrap_or(self.applied_hash);
@@ -330,7 +345,7 @@ impl<C: Consensus> Replica<C> {
 
         self.record_hashes();
         self.cancel_obsolete_download(fx);
-        self.maybe_snapshot(bytes as u64, fx);
+        self.maybe_snapshot(bytes as u64, apply_time, fx);
         self.start_digest(fx);
     }
 
@@ -395,6 +410,7 @@ impl<C: Consensus> Replica<C> {
             was_leader: false,
             reported_leader: None,
             has_subscriber: false,
+            throttle: Throttle::default(),
             latest_leader: None,
             leader_changes: 0,
             actions: Vec::new(),
@@ -458,7 +474,7 @@ impl<C: Consensus> Replica<C> {
             }
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
             Request::SnapshotDamaged(upto) => {
-                self.on_snapshot_damaged(upto, fx);
+                self.on_snapshot_damaged(now, upto, fx);
                 self.on_snapshot_request(responder, upto, fx);
             }
             Request::Snapshot { covering } => self.on_snapshot_request(responder, covering, fx),
@@ -527,6 +543,9 @@ impl<C: Consensus> Replica<C> {
                 self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx);
             }
             Reply::Chunk(chunk) => self.on_chunk(now, call, chunk, fx),
+            Reply::Status(status) => {
+                self.on_peer_applied(now, sender.from(), status.replica.applied, fx);
+            }
             // The peer is busy but still has the snapshot, so the download only pauses.
             Reply::Error(_) => {
                 self.downloader.on_call_failed(call);
@@ -556,7 +575,7 @@ impl<C: Consensus> Replica<C> {
     /// Does the work whose deadline has passed.
     fn on_wake(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.snapshots.paused_until.take_if(|until| *until <= now);
-        self.compact_if_due(now, fx);
+        self.ask_holders(now, fx);
 
         if self.forwards_deadline.take_if(|deadline| *deadline <= now).is_some() {
             self.abandon_old_forwards(now, fx);
@@ -583,7 +602,7 @@ impl<C: Consensus> Core for Replica<C> {
         }
 
         self.backlog.on_step(now);
-        self.consensus.set_behind(self.is_behind(now));
+        self.consensus.set_behind(self.is_behind(now) || self.backlog.is_long());
         self.wake_scheduler(now, fx);
 
         let is_wake = matches!(input, Input::Wake);
@@ -618,7 +637,8 @@ impl<C: Consensus> Core for Replica<C> {
             self.application.deadline(),
             self.scheduled.deadline,
             self.forwards_deadline,
-            self.snapshots.deadline(),
+            self.snapshots.paused_until,
+            self.snapshots.ask_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }

@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::ConnectionClass;
 use paxos::{
-    agreement::Ballot,
-    core::{self, Fx, Paxos, PeerRequest, Request, RoleChangeReason},
+    core::{self, Fx, Paxos, PeerRequest, Request},
+    notice,
 };
 use protocol::{NodeId, Responder, Time};
 
 use crate::{
     ConsensusEngine,
-    consensus::{Consensus, Level, Membership, MembershipChange, Output, Role, Slot, Status, Stop},
+    consensus::{Consensus, Membership, MembershipChange, Output, Role, Slot, Status, Stop},
     server::{self, NodeSetup, RecoveredRecords, StartFuture},
 };
 
@@ -120,36 +120,20 @@ impl TryFrom<core::Output> for Output {
                 Self::Membership { membership, addresses }
             }
             core::Output::Removed => Self::Stopped(Stop::Removed),
+            core::Output::LeftBehind => Self::Stopped(Stop::LeftBehind),
             core::Output::VotesLost => Self::Stopped(Stop::VotesLost),
             core::Output::Refused(refusal) => Self::Stopped(Stop::Refused(refusal)),
-            core::Output::FounderDiffers { peer, reason } => {
-                Self::Notice(Level::WARN, format!("cannot found the group with {peer}: {reason}"))
-            }
-            core::Output::RoleChanged { ballot, reason, .. } => describe_role(ballot, reason),
-            core::Output::Contradiction { slot } => Self::Notice(
-                Level::ERROR,
-                format!(
-                    "a peer has another value in slot {slot}, so a node was probably started from \
-                     an older copy: stop the writers and compare the states of the replicas"
-                ),
-            ),
             core::Output::Ignored(reason) => return Err(reason),
+            core::Output::FounderDiffers { .. }
+            | core::Output::RoleChanged { .. }
+            | core::Output::NoLeader(_)
+            | core::Output::LeaderReached(_)
+            | core::Output::Contradiction { .. } => {
+                let (level, text) = notice::describe(&output).expect("these outputs have a line");
+                Self::Notice(level, text)
+            }
         })
     }
-}
-
-/// Returns the line for the operator's log about a change of this node's role.
-fn describe_role(ballot: Ballot, reason: RoleChangeReason) -> Output {
-    let text = match reason {
-        RoleChangeReason::Elected => format!("became the leader with ballot {ballot}"),
-        RoleChangeReason::Transferred => "stepped down to transfer the leadership".to_owned(),
-        RoleChangeReason::CampaignStarted => format!("started an election with ballot {ballot}"),
-        _ if ballot == Ballot::NONE => {
-            return Output::Notice(Level::WARN, format!("knows no leader: {reason:?}"));
-        }
-        _ => format!("follows {} with ballot {ballot}", ballot.node),
-    };
-    Output::Notice(Level::INFO, text)
 }
 
 /// The default [engine](ConsensusEngine), with the options of Multi-Paxos that apply to a service.
@@ -159,6 +143,7 @@ fn describe_role(ballot: Ballot, reason: RoleChangeReason) -> Output {
 /// |---|---|
 /// | `addresses` | the members in [`Server::builder`](crate::Server::builder) |
 /// | `compact_after` | [`Builder::snapshot_bytes`](crate::Builder::snapshot_bytes) |
+/// | `tuning.max_held_bytes` | [`Builder::snapshot_bytes`](crate::Builder::snapshot_bytes): a hold ends with the first snapshot at which the log has grown by the size of the download |
 /// | `request_timeout` | [`Client::timeout`](crate::Client::timeout) |
 /// | `seed` | [`wal::NodeStorage::seed`] |
 /// | `can_found_with_majority` | one founder, and [`Client::add_voter`](crate::Client::add_voter) for the others |
@@ -182,7 +167,8 @@ impl MultiPaxos {
         Self(paxos::Config { leader_lease, ..self.0 })
     }
 
-    /// Describes the initial state. Founders with different origins do not form a group. Default: empty.
+    /// Describes the initial state. Founders with different origins do not form a group, and a node
+    /// with another origin cannot join. Default: empty.
     pub fn origin(self, origin: impl Into<String>) -> Self {
         Self(paxos::Config { origin: origin.into(), ..self.0 })
     }

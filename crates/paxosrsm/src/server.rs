@@ -28,13 +28,15 @@ pub use wal::OpenError;
 use wal::{NodeStorage, directory::ClusterFile, snapshots::SnapshotStore};
 
 use crate::{
-    consensus::{Consensus, Level, Membership, RequestError, Slot, Stop, UndecodableCommand},
+    consensus::{
+        Consensus, LeftBehind, Level, Membership, RequestError, Slot, Stop, UndecodableCommand,
+    },
     core::{Application, Config, Replica, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     production::{
         budget::{ClientBudget, Origin},
         handover,
-        notice::log_notice,
+        notice::{Source, log_notice},
         space_monitor::{self, MonitoredReplica},
     },
     snapshot::Restored,
@@ -242,7 +244,8 @@ pub(crate) async fn start<E: ConsensusEngine>(
     // With port 0, the node's address is known only once the node listens.
     let own = addrs.get_mut(&me).expect("the builder has checked the members");
     let listen = listen.unwrap_or_else(|| own.clone());
-    let listener = network.listen(&listen).await.map_err(OpenError::listen(&listen))?;
+    let listener =
+        net::listen_when_free(&*network, &listen).await.map_err(OpenError::listen(&listen))?;
     if own.as_str().ends_with(":0") {
         *own = listener.addr();
     }
@@ -251,7 +254,8 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let members = groups.iter().map(|group| (group.storage.group, addrs.clone())).collect();
     let book = Arc::new(AddressBook::new(identity.clone(), connections.pools(), members));
     let (running, mut all_stopped) = mpsc::channel(1);
-    let host = Host::<E> { me, config, network, addrs, connections, book, running };
+    let service = (peer_service != SERVICE).then_some(peer_service);
+    let host = Host::<E> { me, config, network, addrs, connections, book, service, running };
 
     // All replicas recover before any task starts, so that an error leaves nothing running.
     let Recovered { replicas, tasks, monitored, starting } = host.recover_all(groups)?;
@@ -315,6 +319,8 @@ struct Host<E: ConsensusEngine> {
     addrs: BTreeMap<NodeId, Addr>,
     connections: PeerConnections<E>,
     book: Arc<AddressBook>,
+    /// See [`Source::service`].
+    service: Option<&'static str>,
     /// Each driver holds a clone, so the channel closes with the last replica.
     running: mpsc::Sender<()>,
 }
@@ -380,6 +386,7 @@ impl<E: ConsensusEngine> Host<E> {
     ) -> Result<RecoveredReplica<E>, OpenError> {
         let NodeStorage { group, log, recovered, snapshots, cluster, seed, .. } = storage;
         let me = self.me;
+        let source = Source { group, service: self.service };
 
         let (records, saved) =
             record::replay(recovered.first_lsn, recovered.records, |records| records.collect())?;
@@ -410,7 +417,7 @@ impl<E: ConsensusEngine> Host<E> {
         let publications = publisher.publications();
         let router = OutputRouter {
             notification_tx,
-            group,
+            source,
             book: Arc::clone(&self.book),
             membership_tx,
             stop_tx,
@@ -420,7 +427,7 @@ impl<E: ConsensusEngine> Host<E> {
         let on_output = move |output| router.route(output);
         let transport = ReplicaTransport::<E> { group, connections: self.connections.clone() };
         let run_core = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
-        let driver = self.until_stopped(run_core, stop_rx, group, cluster);
+        let driver = self.until_stopped(run_core, stop_rx, source, cluster);
 
         let replica = RunningReplica {
             group,
@@ -440,7 +447,7 @@ impl<E: ConsensusEngine> Host<E> {
         &self,
         driver: impl Future<Output = io::Result<()>> + Send + 'static,
         mut stop_rx: mpsc::Receiver<Stop>,
-        group: Gid,
+        source: Source,
         file: Arc<ClusterFile>,
     ) -> BoxFuture<'static, io::Result<()>> {
         let book = self.book.clone();
@@ -449,13 +456,13 @@ impl<E: ConsensusEngine> Host<E> {
             let _running = running;
             let result = tokio::select! {
                 biased;
-                Some(stop) = stop_rx.recv() => on_stop(stop, group, &book, &file),
+                Some(stop) = stop_rx.recv() => on_stop(stop, source, &book, &file),
                 result = driver => result,
             };
 
             // The program may not be waiting for the node.
             if let Err(error) = &result {
-                log_notice(group, Level::ERROR, &format!("has stopped: {error}"));
+                source.log(Level::ERROR, &format!("has stopped: {error}"));
             }
             result
         })
@@ -465,7 +472,7 @@ impl<E: ConsensusEngine> Host<E> {
 /// Passes each output of a replica to the part of the node that handles it, and never waits.
 struct OutputRouter {
     notification_tx: mpsc::Sender<Bytes>,
-    group: Gid,
+    source: Source,
     book: Arc<AddressBook>,
     membership_tx: watch::Sender<Option<Arc<Membership>>>,
     stop_tx: mpsc::Sender<Stop>,
@@ -480,9 +487,9 @@ impl OutputRouter {
                 // Dropping is safe: the scheduler repeats its notifications.
                 let _ = self.notification_tx.try_send(notification);
             }
-            Output::Notice(level, text) => log_notice(self.group, level, &text),
+            Output::Notice(level, text) => self.source.log(level, &text),
             Output::Membership { membership, addresses } => {
-                self.book.update(self.group, &membership, &addresses);
+                self.book.update(self.source.group, &membership, &addresses);
                 self.membership_tx.send_replace(Some(membership));
             }
             Output::Stopped(stop) => {
@@ -527,16 +534,20 @@ async fn compare_hashes<E: ConsensusEngine>(handle: ReplicaHandle<E>) {
 }
 
 /// Ends a replica whose core has stopped. Only a removal lets the node's other replicas go on.
-fn on_stop(stop: Stop, group: Gid, book: &AddressBook, file: &ClusterFile) -> io::Result<()> {
+fn on_stop(stop: Stop, source: Source, book: &AddressBook, file: &ClusterFile) -> io::Result<()> {
     match stop {
         Stop::Removed => {
-            log_notice(group, Level::INFO, "was removed from its group");
-            book.remove(group);
+            source.log(Level::INFO, "was removed from its group");
+            book.remove(source.group);
             file.note_removed()
+        }
+        Stop::LeftBehind => {
+            file.note_removed()?;
+            Err(io::Error::other(LeftBehind))
         }
         Stop::VotesLost => Err(io::Error::other(IdentityError::OlderCopy)),
         Stop::Undecodable(index) => Err(io::Error::other(UndecodableCommand(index))),
-        Stop::Refused(refusal) => Err(io::Error::other(book.explain(refusal))),
+        Stop::Refused(refusal) => Err(book.explain(refusal)),
     }
 }
 

@@ -32,7 +32,7 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     replay(&log, |records| pbservice::Replica::recover(pbservice, records));
 
     let stored = log.into_iter().zip(1..).map(|(data, number)| StoredRecord { number, data });
-    _ = RawNode::<()>::open(paxos::Config { seed: Some(0), ..paxos() }, stored.collect(), 0);
+    _ = RawNode::<()>::open(paxos::Config { seed: Some(0), ..paxos() }, stored.collect(), paxos::Applied::NOTHING);
 });
 
 /// Also prints the records, as `synod wal` does.

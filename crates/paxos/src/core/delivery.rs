@@ -127,7 +127,7 @@ impl Paxos {
     }
 
     /// Returns the first slot whose value the application or the log lacks.
-    pub(super) fn next_needed(&self) -> Slot {
+    pub(crate) fn next_needed(&self) -> Slot {
         match self.config.mode {
             Mode::Append => self.delivery.next.min(self.chosen_log.committed()),
             Mode::Explicit => self.chosen_log.committed(),

@@ -58,7 +58,7 @@ pub(super) struct Election {
     last_leader_contact: Option<Time>,
     /// Whether the election timeout has expired without a healthy answer from the leader. A new ballot
     /// clears the suspicion.
-    is_leader_suspected: bool,
+    pub(super) is_leader_suspected: bool,
     /// The arrival of the leader's latest heartbeat. Cleared if the leader answers a probe although
     /// no heartbeat has arrived for an election timeout.
     pub(super) last_heartbeat: Option<Time>,
@@ -77,8 +77,10 @@ pub(super) struct Election {
     pub(super) is_disk_healthy: bool,
     /// See [`LocalRequest::Resign`](super::LocalRequest::Resign).
     pub(super) has_resigned: bool,
-    /// See [`Paxos::set_behind`].
-    pub(super) is_application_behind: bool,
+    /// The time since which the application has been [behind](Paxos::set_behind) without a break.
+    pub(super) behind_since: Option<Time>,
+    /// The last time that this node handed its leadership over because its application was behind.
+    pub(super) gave_way_at: Option<Time>,
     /// The number of campaigns since startup.
     pub(super) campaigns: u64,
     /// The number of ballots used or followed since there last was a healthy leader.
@@ -156,7 +158,8 @@ impl Election {
             pre_vote: None,
             is_disk_healthy: true,
             has_resigned: false,
-            is_application_behind: false,
+            behind_since: None,
+            gave_way_at: None,
             campaigns: 0,
             ballots_without_leader: 0,
             postponements: 0,
@@ -242,6 +245,11 @@ impl Election {
         self.timeout_at = now.plus(self.random_timeout(config));
     }
 
+    /// Returns whether a probe has just failed in a way that shows a broken connection.
+    pub(super) fn has_lost_connection(&self) -> bool {
+        self.fast_retries_left == MAX_FAST_RETRIES
+    }
+
     /// Delays the next pre-vote by `timeouts` election timeouts, so that another node can win.
     pub(super) fn postpone(&mut self, now: Time, timeouts: u32, config: &Config) {
         self.postponed_until = now.plus(timeouts * self.random_timeout(config));
@@ -300,9 +308,11 @@ impl Paxos {
 
     /// Notes whether the application needs long to apply what was delivered. As the leader, the node
     /// could answer no request in that time. So it accepts no leadership transfer, and lets the others
-    /// campaign first.
+    /// campaign first. If it leads and stays behind, it transfers its leadership. A learner that is
+    /// behind is not promoted.
     pub fn set_behind(&mut self, is_behind: bool) {
-        self.election.is_application_behind = is_behind;
+        let since = self.election.behind_since.unwrap_or(self.now);
+        self.election.behind_since = is_behind.then_some(since);
     }
 
     /// Gives an existing leader a short time to make contact after startup. The only voter of a
@@ -485,6 +495,7 @@ impl Paxos {
 
     /// Asks the other voters whether they have a healthy leader.
     fn send_pre_vote(&mut self, now: Time, fx: &mut Fx) {
+        self.diagnose_pre_vote(now, fx);
         self.election.is_leader_suspected = true;
         if !self.election.is_disk_healthy {
             // A candidate must sync its own promise, so this node could not win an election.
@@ -548,7 +559,7 @@ impl Paxos {
     /// Returns whether this node lags so far that it lets the others campaign first once more.
     fn should_postpone_campaign(&self, required: Slot) -> bool {
         let is_far_behind = self.next_needed() < required.max(self.chosen_log.floor())
-            || self.election.is_application_behind;
+            || self.election.behind_since.is_some();
         is_far_behind && self.election.postponements < MAX_POSTPONEMENTS
     }
 
@@ -608,6 +619,7 @@ impl Paxos {
             self.follow(now, ballot, fx);
             if ballot.node == origin.from() && self.election.following == Some(ballot) {
                 self.election.on_leader_contact(now, &self.config);
+                self.diagnose_contact(now, ballot.node, fx);
             }
         }
     }

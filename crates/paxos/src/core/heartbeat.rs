@@ -63,6 +63,7 @@ impl Paxos {
             read_seq: heartbeat.read_seq,
             lease_until: self.grant_lease(now, heartbeat),
             can_take_over: self.can_take_over(now, ballot),
+            is_behind: self.election.behind_since.is_some(),
             committed: self.chosen_log.committed(),
             membership: self.durable_membership(self.config.me),
             is_disk_healthy: self.election.is_disk_healthy && !self.is_backlog_full(),

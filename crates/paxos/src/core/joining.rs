@@ -33,8 +33,8 @@ impl Paxos {
                 self.founding.on_request(responder, &roster, fx);
             }
             Input::Request { responder, request: Request::Peer(stamp, request) } => {
-                if let Stamp::Full(membership) = &stamp {
-                    self.try_to_join(now, membership, fx);
+                if let Stamp::Full { membership, origin } = &stamp {
+                    self.try_to_join(now, membership, *origin, fx);
                 }
                 if self.has_membership() {
                     self.on_peer_request(now, responder, stamp, request, fx);
@@ -73,14 +73,19 @@ impl Paxos {
 
     /// Adopts a membership that has added this node. The membership must list the node as a learner: a
     /// node that is listed as a voter, but has no membership in its log, has lost records.
-    fn try_to_join(&mut self, now: Time, membership: &Arc<Membership>, fx: &mut Fx) {
+    fn try_to_join(&mut self, now: Time, membership: &Arc<Membership>, origin: u64, fx: &mut Fx) {
         let Roster { node, member, founders, .. } = self.founding.roster();
         let is_joining = founders.is_empty() && self.founding.is_durable();
         if !is_joining || !validation::is_valid_membership(membership) {
             return;
         }
 
-        if membership.learners.get(node).is_some_and(|listed| listed.disk == member.disk) {
+        let is_added =
+            membership.learners.get(node).is_some_and(|listed| listed.disk == member.disk);
+        if is_added && origin != self.contacts.origin {
+            // This node would apply the group's commands to another initial state.
+            fx.output_immediately(Output::Refused(Refusal::OtherOrigin));
+        } else if is_added {
             self.start_with(now, Arc::clone(membership), fx);
         } else if membership.member(*node).is_some() {
             fx.output_immediately(Output::Refused(Refusal::IdUsed));
@@ -109,7 +114,8 @@ impl Paxos {
         }
         if self.is_change_complete() {
             self.election.timeout_at = Time(u64::MAX);
-            fx.output_immediately(Output::Removed);
+            let output = if self.is_left_behind { Output::LeftBehind } else { Output::Removed };
+            fx.output_immediately(output);
             return;
         }
 
@@ -142,6 +148,11 @@ impl Paxos {
         self.is_member() && has_state && self.config.can_lead && self.config.mode == Mode::Append
     }
 
+    /// Returns the origin with which this node has founded or joined its group.
+    pub(crate) fn origin(&self) -> &str {
+        &self.founding.roster().origin
+    }
+
     pub(super) fn has_membership(&self) -> bool {
         !self.membership.voters.is_empty()
     }
@@ -152,9 +163,18 @@ impl Paxos {
         self.membership.member(self.config.me).is_some_and(|member| member.disk == disk)
     }
 
-    pub(super) fn is_voter(&self) -> bool {
+    pub(crate) fn is_voter(&self) -> bool {
         self.membership.is_voter(self.config.me) && self.is_member()
     }
+}
+
+/// Returns whether a [forced](Membership::forced) membership lies between `old` and `new`, and `node` has
+/// not survived it. Only a forced membership makes the numbers jump.
+pub(super) fn leaves_behind(node: NodeId, old: &Membership, new: &Membership) -> bool {
+    let is_removed = old.member(node).is_some() && new.member(node).is_none();
+    // The survivor may have missed some changes, so half of the smallest jump is enough.
+    let smallest_jump = old.forced(NodeId(0)).number - old.number;
+    is_removed && new.number >= old.number + smallest_jump / 2
 }
 
 /// Returns the founding of a node with the `saved` roster. A new node draws its disk id from `seed`.
@@ -162,6 +182,7 @@ pub(super) fn recover_founding(
     config: &Config,
     seed: u64,
     saved: Option<Roster>,
+    membership: &Membership,
 ) -> Result<Founding, ConfigError> {
     if let Some(saved) = &saved {
         let was_explicit = saved.origin.ends_with(EXPLICIT_ORIGIN);
@@ -176,7 +197,13 @@ pub(super) fn recover_founding(
     if config.can_found_with_majority && !config.members.is_empty() {
         configured.compute_list(&config.addresses);
     }
-    Ok(Founding::new(saved, configured))
+
+    let origin = configured.origin.clone();
+    let mut founding = Founding::new(saved, configured);
+    if membership.voters.is_empty() {
+        founding.correct_origin(origin);
+    }
+    Ok(founding)
 }
 
 /// Returns the roster of a node whose log is empty.

@@ -13,13 +13,16 @@ use std::{collections::BTreeMap, sync::Arc};
 use protocol::{CallId, Immediate, NodeId, PeerReply, Time};
 
 use super::{
-    Fx, NodeRecord, Output, Paxos, PeerRequest, Reply, RoleChangeReason, Stamp, message::Stamped,
+    Fx, NodeRecord, Output, Paxos, PeerRequest, Reply, RoleChangeReason, Stamp,
+    joining::leaves_behind, message::Stamped,
 };
 use crate::Membership;
 
 /// What a node has heard from the members, itself included.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Contacts {
+    /// The hash of this node's origin, for its stamps.
+    pub(super) origin: u64,
     members: BTreeMap<NodeId, Contact>,
     /// The call whose reply shows that this node's newest membership is durable.
     pub(super) durable_notice: Option<CallId>,
@@ -43,7 +46,7 @@ impl Paxos {
     pub(super) fn check_stamp(&mut self, now: Time, stamp: Stamp, fx: &mut Fx) -> bool {
         let group = stamp.group();
         let number = stamp.number();
-        if let Stamp::Full(membership) = stamp {
+        if let Stamp::Full { membership, .. } = stamp {
             self.adopt_from_peer(now, membership, fx);
         }
         group == self.membership.group && number == self.membership.number
@@ -103,6 +106,7 @@ impl Paxos {
         self.election.on_membership(now, &membership);
         self.catch_up.skip_delay();
 
+        self.is_left_behind |= leaves_behind(self.config.me, &self.membership, &membership);
         self.membership = membership;
         if !self.is_member() {
             // The timer now drives `tick_removed`.
@@ -149,13 +153,17 @@ impl Paxos {
 }
 
 impl Contacts {
+    pub(super) fn new(origin: u64) -> Self {
+        Self { origin, members: BTreeMap::new(), durable_notice: None }
+    }
+
     /// Stamps a request. The whole membership goes along until `to` is known to have it.
     pub(super) fn stamp<M>(&self, own: &Arc<Membership>, to: NodeId, request: M) -> Stamped<M> {
         let is_known = self.get(to).membership.is_some_and(|number| number >= own.number);
         let stamp = if is_known {
             Stamp::Known { group: own.group, number: own.number }
         } else {
-            Stamp::Full(Arc::clone(own))
+            Stamp::Full { membership: Arc::clone(own), origin: self.origin }
         };
         Stamped { stamp, request }
     }

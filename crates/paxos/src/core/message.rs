@@ -40,7 +40,13 @@ pub enum Stamp {
         number: u64,
     },
     /// A membership that the receiver may lack.
-    Full(Arc<Membership>),
+    Full {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// A hash of the group's [`origin`](crate::Config::origin). A new node joins only if it has
+        /// the same one.
+        origin: u64,
+    },
 }
 
 impl Stamp {
@@ -49,7 +55,7 @@ impl Stamp {
     pub fn group(&self) -> GroupIdentity {
         match self {
             Self::Known { group, .. } => *group,
-            Self::Full(membership) => membership.group,
+            Self::Full { membership, .. } => membership.group,
         }
     }
 
@@ -58,7 +64,7 @@ impl Stamp {
     pub fn number(&self) -> u64 {
         match self {
             Self::Known { number, .. } => *number,
-            Self::Full(membership) => membership.number,
+            Self::Full { membership, .. } => membership.number,
         }
     }
 }
@@ -198,6 +204,8 @@ pub struct HeartbeatReply {
     pub lease_until: Option<Time>,
     /// Whether the sender could take over as the leader now.
     pub can_take_over: bool,
+    /// Whether the sender's application is [behind](super::Paxos::set_behind).
+    pub is_behind: bool,
     /// The end of the sender's committed prefix.
     pub committed: Slot,
     /// The number of the sender's newest durable membership.

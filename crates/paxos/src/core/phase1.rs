@@ -9,8 +9,8 @@
 use protocol::{CallId, NodeId, PeerReply, Responder, Time};
 
 use super::{
-    Fx, Ignored, Output, Paxos, PeerRequest, Role, RoleChangeReason, catch_up::next_page, ignore,
-    validation::MAX_ROUND,
+    Fx, Ignored, Output, Paxos, PeerRequest, Role, RoleChangeReason, catch_up::next_page,
+    diagnosis::Diagnosis, ignore, validation::MAX_ROUND,
 };
 use crate::{
     Mode, Slot,
@@ -70,17 +70,20 @@ impl Paxos {
             return;
         }
 
+        let released = self.election.released;
+        let reason = if released.is_some() && released == self.election.following {
+            RoleChangeReason::TakingOver
+        } else {
+            RoleChangeReason::CampaignStarted
+        };
+
         let candidate = Candidate::new(self.membership.clone(), me, &mut self.acceptor, seen)
             .save(|record| self.compaction.save(record, fx));
         let ballot = candidate.ballot();
         self.role = Role::Candidate(candidate);
         self.election.on_campaign(now, ballot, &self.config);
         self.catch_up.most_advanced = None;
-        fx.output_immediately(Output::RoleChanged {
-            ballot,
-            is_leader: false,
-            reason: RoleChangeReason::CampaignStarted,
-        });
+        fx.output_immediately(Output::RoleChanged { ballot, is_leader: false, reason });
 
         // No voter has a `Prepare` in flight yet, so the first calls are made like retries. The
         // voters include this node.
@@ -209,6 +212,8 @@ impl Paxos {
         self.election.on_elected(now, ballot, self.next_needed());
         self.catch_up.raise_target(start);
         self.redirect_catch_up();
+
+        self.diagnosis = Diagnosis::default();
         fx.output_immediately(Output::RoleChanged {
             ballot,
             is_leader: true,

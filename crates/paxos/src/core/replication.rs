@@ -103,6 +103,8 @@ pub(super) struct Progress {
     /// The number of heartbeat replies in a row in which it was close behind.
     pub(super) close_replies: u8,
     pub(super) is_disk_stalled: bool,
+    /// Whether its application was behind in its latest heartbeat reply.
+    pub(super) is_behind: bool,
     /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
     /// disk, because further values would pile up in its memory while its disk is stalled.
     pub(super) is_paused: bool,
@@ -495,10 +497,11 @@ impl Progress {
         committed: Slot,
     ) {
         let lag = committed.0.saturating_sub(reply.committed.0);
-        let is_close = lag <= CLOSE_LAG_SLOTS && reply.is_disk_healthy;
+        let is_close = lag <= CLOSE_LAG_SLOTS && reply.is_disk_healthy && !reply.is_behind;
         self.close_replies = if is_close { self.close_replies.saturating_add(1) } else { 0 };
         self.last_reply_at = now;
         self.lag = Some(lag);
+        self.is_behind = reply.is_behind;
 
         self.is_disk_stalled = !reply.is_disk_healthy;
         if reply.is_disk_healthy {

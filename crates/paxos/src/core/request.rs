@@ -164,6 +164,10 @@ pub enum Output {
         /// The cause of the change.
         reason: RoleChangeReason,
     },
+    /// This node has no working leader, for a new reason. For diagnostics only.
+    NoLeader(NoLeader),
+    /// This node is in contact with this leader, after a `NoLeader`. For diagnostics only.
+    LeaderReached(NodeId),
     /// This node has started with a membership, or has adopted a newer one.
     Membership {
         /// The membership.
@@ -174,7 +178,10 @@ pub enum Output {
     /// This node was removed, and its group no longer needs it. It outputs this again after a restart,
     /// if the voters can still reach it.
     Removed,
-    /// This node has no membership, and will never get one.
+    /// Like `Removed`, but the group was [forced](LocalRequest::ForceMembership) to go on without this
+    /// node, which may have commands that the group has lost.
+    LeftBehind,
+    /// This node has no membership, and cannot get one.
     Refused(Refusal),
     /// This node cannot found its group while a peer is configured differently.
     FounderDiffers {
@@ -205,8 +212,10 @@ impl Immediate for Output {
 pub enum RoleChangeReason {
     /// A quorum promised this node's ballot.
     Elected,
-    /// The node became a candidate.
+    /// The node became a candidate, because it found no leader.
     CampaignStarted,
+    /// The node became a candidate, because its leader transferred the leadership to it.
+    TakingOver,
     /// A leader or candidate saw a higher ballot.
     HigherBallot,
     /// A leader or candidate learned of a membership that it had not chosen, or that removes it.
@@ -223,6 +232,30 @@ pub enum RoleChangeReason {
     QuorumLost,
     /// A leader stepped down to transfer its leadership.
     Transferred,
+    /// Like `Transferred`, but the leader's application was [behind](super::Paxos::set_behind).
+    FellBehind,
+}
+
+/// The reason why a node has no working leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoLeader {
+    /// The connection to the node that it followed has broken.
+    Disconnected(NodeId),
+    /// The node that it followed has not answered for an election timeout.
+    Silent(NodeId),
+    /// The node that it followed answers, but not as a healthy leader.
+    Unhealthy(NodeId),
+    /// The leader answers this node's calls, but its own calls do not arrive.
+    NotCalled {
+        /// The leader.
+        leader: NodeId,
+        /// This node's address in the membership. Empty if the group has no addresses.
+        address: String,
+    },
+    /// No election is possible without one of these voters, which do not answer.
+    NoQuorum(Vec<NodeId>),
+    /// This node's disk is stalled, so it does not look for a leader.
+    DiskStalled,
 }
 
 /// The reason a message was ignored. A golden script shows each variant.

@@ -61,6 +61,8 @@ pub struct PeerHealth {
     pub lag: Option<u64>,
     /// Whether it has reported to this leader that its disk is too slow.
     pub is_disk_stalled: bool,
+    /// Whether it has reported to this leader that it needs long to apply the slots that it has.
+    pub is_behind: bool,
     /// Whether the member has come back with another disk since its latest reply. It may not vote then.
     pub is_refused: bool,
 }
@@ -118,6 +120,7 @@ impl Paxos {
             last_contact,
             lag,
             is_disk_stalled: progress.is_some_and(|peer| peer.is_disk_stalled),
+            is_behind: progress.is_some_and(|peer| peer.is_behind),
             is_refused: contact.is_refused,
         }
     }

@@ -4,10 +4,16 @@
 //! committed every proposal, the leader steps down, which gives up its lease, and sends
 //! [`TimeoutNow`]. The successor then campaigns at once. Both steps wait for a heartbeat reply from
 //! the successor, so a dead or lagging successor does not interrupt the leader.
+//!
+//! A leader also starts a transfer by itself if its application stays far behind, because it answers
+//! no request in that time. It waits for a voter that can take over, and so is not behind too.
 
 use protocol::{NodeId, Responder, Time};
 
-use super::{Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow};
+use super::{
+    Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow,
+    election::Election,
+};
 use crate::agreement::Ballot;
 
 /// A peer is *close* behind the leader if it lacks at most this many committed slots. The leader stops
@@ -15,6 +21,12 @@ use crate::agreement::Ballot;
 pub(super) const CLOSE_LAG_SLOTS: u64 = 64;
 /// The time allowed for each of the two steps, in election timeouts.
 const STEP_TIMEOUTS: u32 = 2;
+/// The number of election timeouts for which a leader's application must be behind before the leader
+/// hands over. A burst of commands puts it behind for a moment.
+const BEHIND_TIMEOUTS: u32 = 2;
+/// The number of election timeouts before a node hands over for that reason again. The cause may be a
+/// load that follows the leadership, such as reads, and would otherwise chase it around the group.
+const BEHIND_PAUSE_TIMEOUTS: u32 = 40;
 
 /// A transfer that the leader has started.
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +99,12 @@ impl Paxos {
         reply: &HeartbeatReply,
         fx: &mut Fx,
     ) {
+        let lag = self.chosen_log.committed().0.saturating_sub(reply.committed.0);
+        let is_ready = reply.can_take_over && lag <= CLOSE_LAG_SLOTS;
+        if is_ready && self.should_give_way(now) && self.replication.transfer.is_none() {
+            self.start_transfer(now, Some(from));
+        }
+
         let Some(transfer) = self.replication.transfer else { return };
         if self.election.has_resigned && transfer.to == Some(from) && !reply.can_take_over {
             // This leader is about to stop, and the named successor may never be able to lead.
@@ -94,14 +112,19 @@ impl Paxos {
             return;
         }
 
-        let lag = self.chosen_log.committed().0.saturating_sub(reply.committed.0);
         let is_successor = transfer.to.is_none_or(|to| to == from);
-        if !is_successor || !reply.can_take_over || lag > CLOSE_LAG_SLOTS {
+        if !is_successor || !is_ready {
             return;
         }
 
         if lag == 0 && self.replication.undecided.is_empty() {
-            self.step_down(RoleChangeReason::Transferred, Some(from), fx);
+            let reason = if self.should_give_way(now) {
+                self.election.gave_way_at = Some(now);
+                RoleChangeReason::FellBehind
+            } else {
+                RoleChangeReason::Transferred
+            };
+            self.step_down(reason, Some(from), fx);
             self.send(from, TimeoutNow { ballot: reply.ballot }, fx);
             // If the successor does not campaign, this node does. The successor's `Prepare` takes a
             // round trip and a sync to arrive, and a campaign before then would compete with it.
@@ -113,13 +136,21 @@ impl Paxos {
         }
     }
 
+    /// Returns whether this leader should hand over because its application is behind.
+    fn should_give_way(&self, now: Time) -> bool {
+        let Election { behind_since, gave_way_at, .. } = self.election;
+        let timeout = self.config.tuning.election_timeout;
+        behind_since.is_some_and(|since| now.since(since) >= timeout * BEHIND_TIMEOUTS)
+            && gave_way_at.is_none_or(|at| now.since(at) >= timeout * BEHIND_PAUSE_TIMEOUTS)
+    }
+
     /// Returns whether this follower could take over from the leader of `ballot` now.
     pub(super) fn can_take_over(&self, now: Time, ballot: Ballot) -> bool {
         self.healthy_leader(now) == Some(ballot)
             && self.can_campaign(now)
             && self.election.is_disk_healthy
             && !self.delivery.is_paused
-            && !self.election.is_application_behind
+            && self.election.behind_since.is_none()
             && self.next_needed() >= self.chosen_log.floor()
             && now >= self.leases.grants_end(Some(ballot))
     }

@@ -28,7 +28,7 @@ const MAX_RECORD_OVERHEAD: u64 = 4096;
 
 /// Returns whether `request` is in range, and its ballot belongs to `sender`.
 pub(super) fn is_valid_request(sender: NodeId, stamp: &Stamp, request: &PeerRequest) -> bool {
-    if matches!(stamp, Stamp::Full(membership) if !is_valid_membership(membership)) {
+    if matches!(stamp, Stamp::Full { membership, .. } if !is_valid_membership(membership)) {
         return false;
     }
 

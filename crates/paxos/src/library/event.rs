@@ -6,7 +6,7 @@ use bytes::Bytes;
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{Membership, Message, RequestError, SnapshotChunk, Status};
+use crate::{GroupIdentity, Membership, Message, RequestError, SnapshotChunk, Status};
 
 /// Something that the program must do or may want to know.
 ///
@@ -23,9 +23,10 @@ pub enum Event<C> {
     Send(Message),
     /// Apply this command to the state. Every node gets the same commands in the same order.
     Committed {
-        /// The command's number in the log, to be saved with the state. Indexes grow, but have
-        /// gaps: an index is `slot << 16 | place`, where `place` counts the commands of a slot from
-        /// 1.
+        /// The group. Save it with the state and the index, as an [`Applied`](crate::Applied).
+        group: GroupIdentity,
+        /// The command's number in the log. Indexes grow, but have gaps: an index is
+        /// `slot << 16 | place`, where `place` counts the commands of a slot from 1.
         index: u64,
         /// The command. It shares the memory of its whole batch, so copy what the state keeps.
         command: Bytes,
@@ -77,13 +78,14 @@ pub enum Event<C> {
         by: NodeId,
     },
     /// A part of a peer's snapshot arrived. After the last part, save the snapshot durably, replace
-    /// the state with it, and call [`snapshot_installed`](crate::Node::snapshot_installed).
+    /// the state with it, and call [`snapshot_installed`](crate::Node::snapshot_installed). If the
+    /// snapshot is unusable, call [`refuse_snapshot`](crate::Node::refuse_snapshot) instead.
     SnapshotChunk(SnapshotChunk),
     /// The program's state ends before the log begins, and no peer is sending a newer one.
     ///
     /// The node votes and keeps asking, but returns no commands and answers no reads. Start a member
     /// whose state is intact, or open this node with a newer state. The event comes about every five
-    /// seconds, together with an error in [`tracing`].
+    /// seconds, and is logged as an error.
     StateMissing,
 }
 

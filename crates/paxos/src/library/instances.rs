@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    Config, Error, Event, Fate, Message, Mode, Node, NodeId, RequestError, Slot, Storage,
+    Applied, Config, Error, Event, Fate, Message, Mode, Node, NodeId, RequestError, Slot, Storage,
     config::MAX_VALUE, core::LocalRequest,
 };
 
@@ -48,7 +48,8 @@ impl<S: Storage> Instances<S> {
     ///
     /// As for [`Node::open`].
     pub fn open(config: Config, storage: S) -> Result<Self, Error> {
-        let node = Node::open(Config { mode: Mode::Explicit, ..config }, storage, 0)?;
+        let config = Config { mode: Mode::Explicit, ..config };
+        let node = Node::open(config, storage, Applied::NOTHING)?;
         Ok(Self { node, started: BTreeSet::new() })
     }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The version of the encoding of [`Message`], including the core's requests and replies.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// A message from one node to another.
 ///
@@ -33,7 +33,9 @@ pub struct Message {
     /// In a probe, the sender's address. A removed node learns of its removal from the reply, and no
     /// membership lists it any longer.
     pub(crate) reply_to: Option<String>,
-    pub(crate) body: Body,
+    /// Boxed, because an [`Event`](crate::Event) is as large as its largest variant, and is moved several
+    /// times for each command.
+    pub(crate) body: Box<Body>,
 }
 
 /// The content of a [`Message`].
@@ -52,6 +54,8 @@ pub(crate) enum Body {
 /// A transfer may be abandoned at any point, so leave the state unchanged until the last chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotChunk {
+    /// The group. Save it with the snapshot and the index, as an [`Applied`](crate::Applied).
+    pub group: GroupIdentity,
     /// The index of the last command in the snapshot.
     pub index: u64,
     /// The offset of `data` in the snapshot, in bytes. At 0, discard all earlier chunks.
@@ -74,7 +78,23 @@ pub(crate) enum Transfer {
     Request(UniqueId, ChunkRequest<Tag>),
     Chunk(Chunk<Tag>),
     /// The download of this snapshot cannot continue.
-    Gone(Tag),
+    Gone {
+        tag: Tag,
+        reason: String,
+    },
+    /// The receiver's program cannot use this snapshot.
+    Refused {
+        tag: Tag,
+        reason: String,
+    },
+    /// The sender holds its log for the receiver, and asks how far the receiver has come.
+    AskProgress,
+    /// The receiver has all slots below this one.
+    Progress(Slot),
+    /// The sender's log has grown by `max_held_bytes`, which has ended the hold.
+    HoldExceeded {
+        max_held_bytes: u64,
+    },
 }
 
 /// Names one call of `send_snapshot`, because two snapshots with one index may differ in bytes.
@@ -114,7 +134,7 @@ impl Message {
     pub const MAX_BYTES: usize = 2 << 20;
 
     pub(crate) fn new(from: NodeId, to: NodeId, group: Option<GroupIdentity>, body: Body) -> Self {
-        Self { version: Version(VERSION), from, to, group, reply_to: None, body }
+        Self { version: Version(VERSION), from, to, group, reply_to: None, body: Box::new(body) }
     }
 
     /// Returns the sender.
@@ -135,7 +155,7 @@ impl Message {
     /// links, send them over a connection of their own.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
-        match &self.body {
+        match &*self.body {
             Body::Request(_, Request::Peer(_, request)) => !matches!(
                 request,
                 PeerRequest::Accept(_) | PeerRequest::Fetch(_) | PeerRequest::Forward(_)
@@ -148,6 +168,26 @@ impl Message {
             },
             Body::Snapshot(_) => false,
         }
+    }
+
+    /// Returns whether this message answers one that [`to`](Self::to) has sent, so that a transport of
+    /// requests and responses can carry it in a response.
+    ///
+    /// Any response to that node will do, because the nodes match replies themselves. A vote comes only
+    /// after its write, and some messages get no reply. So let a response wait briefly, then send it
+    /// empty. A later reply can go into another response, or travel like any other message.
+    #[must_use]
+    pub fn is_reply(&self) -> bool {
+        matches!(
+            *self.body,
+            Body::Reply(..)
+                | Body::Snapshot(
+                    Transfer::Offer(_)
+                        | Transfer::Chunk(_)
+                        | Transfer::Gone { .. }
+                        | Transfer::Progress(_)
+                )
+        )
     }
 
     /// Encodes the message, for a transport that keeps messages apart.

@@ -9,7 +9,7 @@ use std::{
 use protocol::{NodeId, SuspendedTime, Time};
 
 use crate::{
-    Config, Error, Event, MembershipChange, Message, NodeStatus, Storage,
+    Applied, Config, Error, Event, MembershipChange, Message, NodeStatus, Storage,
     raw_node::{RawNode, Work},
 };
 
@@ -31,10 +31,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The input of one turn shares a write, so passing in one input per turn costs one sync each.
 ///
 /// ```
-/// use paxos::{Config, Event, MemoryStorage, Node, NodeId};
+/// use paxos::{Applied, Config, Event, MemoryStorage, Node, NodeId};
 ///
 /// let config = Config::new(NodeId(1), [NodeId(1)]);
-/// let mut node = Node::open(config, MemoryStorage::default(), 0)?;
+/// let mut node = Node::open(config, MemoryStorage::default(), Applied::NOTHING)?;
 /// node.propose("hello", "first client");
 /// loop {
 ///     match node.poll()? {
@@ -56,12 +56,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node starts no threads, and is `Send` if `S` and `C` are. `open` and `poll` wait for the
 /// storage, so give the node a thread of its own, also in an async program. A leader whose write
 /// hangs is silent, and another node takes over. The same happens if commands take too long to
-/// apply. In that case pass all events except `Send` to another thread, through one queue.
+/// apply. In that case pass all events except `Send` to another thread, through one queue, and
+/// call [`set_behind`](Self::set_behind) while that queue is long.
 ///
 /// # Crashes
 ///
 /// The process may crash at any time, and dropping a node has the same effect. The clients of
-/// unfinished requests are dropped with the node; their commands may still be committed.
+/// unfinished requests are dropped with the node; their commands may still be committed. The
+/// storage is dropped with the node, so it can be opened again at once.
 pub struct Node<S, C> {
     pub(crate) raw: RawNode<C>,
     storage: S,
@@ -74,8 +76,10 @@ pub struct Node<S, C> {
 impl<S: Storage, C> Node<S, C> {
     /// Creates a node with an empty storage, or restarts it with its earlier one.
     ///
-    /// `applied` is the index of the last command in the program's durable state, or 0 if it starts
-    /// with its initial state. All later commands are reported again, without clients.
+    /// `applied` is the last command in the program's durable state, or [`Applied::NOTHING`] if it
+    /// starts with its initial state. All later commands are reported again, without clients. A state
+    /// of another group gets [`Error::ForeignState`]: here, or from `poll` once the node has joined. With
+    /// an empty storage, any state but the initial one gets [`Error::StorageLost`] from `poll`.
     ///
     /// If the log begins after `applied`, for example because a snapshot was damaged, the node votes
     /// as usual and fetches a peer's snapshot or commands. See also [`Event::StateMissing`].
@@ -87,7 +91,7 @@ impl<S: Storage, C> Node<S, C> {
     /// # Errors
     ///
     /// If `config` is invalid, the storage fails, or it does not fit `config` or `applied`.
-    pub fn open(config: Config, mut storage: S, applied: u64) -> Result<Self, Error> {
+    pub fn open(config: Config, mut storage: S, applied: Applied) -> Result<Self, Error> {
         Ok(Self {
             raw: RawNode::open(config, storage.load()?, applied)?,
             storage,
@@ -180,7 +184,7 @@ impl<S: Storage, C> Node<S, C> {
     /// Makes this member the only voter, after its group has lost a majority for good.
     ///
     /// **Committed commands may be lost**, so pick the survivor that has committed most, stop all other
-    /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group.
+    /// members, and call this once. They get [`Error::LeftBehind`] if they ever reach the new group.
     ///
     /// Returns `false` and does nothing if the node is no member, is installing a snapshot, or has a
     /// state that ends before or after its log. Then pick another survivor or another state. It also
@@ -250,7 +254,8 @@ impl<S: Storage, C> Node<S, C> {
     /// The log keeps the batch of `index` and up to
     /// [`trailing_slots`](crate::Tuning::trailing_slots) earlier ones (1,024 by default), so a
     /// short log does not shrink. Set that option to 0 to test snapshots. While a peer downloads a
-    /// snapshot, compaction [waits](crate::snapshot::Retention).
+    /// snapshot, loads it and catches up, compaction waits, for at most
+    /// [`max_held_bytes`](crate::Tuning::max_held_bytes) of further log.
     ///
     /// A program that compacts must handle [`Event::SnapshotRequested`] and
     /// [`Event::SnapshotChunk`]. If it opens the node with a lower `applied` again, it needs a peer.
@@ -282,6 +287,33 @@ impl<S: Storage, C> Node<S, C> {
     /// If `index` is not that of the snapshot whose last chunk has just come.
     pub fn snapshot_installed(&mut self, index: u64) {
         self.raw.snapshot_installed(index);
+    }
+
+    /// Reports that the received snapshot is unusable, for example because it fails the program's own
+    /// check. Call it instead of [`snapshot_installed`](Self::snapshot_installed), with the old state
+    /// still in place.
+    ///
+    /// Both nodes log `reason`, and this one asks another peer. It keeps asking until the program
+    /// accepts a snapshot.
+    ///
+    /// # Panics
+    ///
+    /// Unless the last chunk of a snapshot has just come. A program that sees the fault in an earlier
+    /// chunk ignores the chunks up to the last.
+    pub fn refuse_snapshot(&mut self, reason: impl fmt::Display) {
+        self.raw.refuse_snapshot(reason);
+    }
+
+    /// Reports whether the program needs long for the commands that it has received, such as a second
+    /// or more. Only a program that applies them on another thread can be behind.
+    ///
+    /// Such a node would answer no request as the leader. So it refuses a transfer of the leadership,
+    /// lets the others campaign first, and is not promoted if it is a learner. If it leads and stays
+    /// behind for two election timeouts, it hands over to a voter that can lead and is not behind. While
+    /// there is none, it keeps leading. A node hands over for this reason at most once in 40 election
+    /// timeouts, so that an overloaded group does not elect all the time.
+    pub fn set_behind(&mut self, is_behind: bool) {
+        self.raw.set_behind(is_behind);
     }
 
     /// Returns the leader with which this node has contact. A newer leader may already exist.

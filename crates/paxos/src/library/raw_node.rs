@@ -10,6 +10,7 @@
 mod calls;
 mod delivery;
 mod download;
+mod holds;
 mod log;
 mod requests;
 mod upload;
@@ -23,25 +24,31 @@ use std::{
 
 use bytes::Bytes;
 use protocol::{NodeId, Rng, SyncMonitor, Time};
+use tracing::Level;
 
 pub use log::{DiskDone, DiskJob};
 #[cfg(feature = "testing")]
 pub(crate) use {delivery::slot_of as slot_of_index, log::core_record};
 
 use crate::{
-    Config, ConfigError, Error, Event, MembershipChange, Message, Mode, NodeStatus, Slot,
+    Applied, Config, ConfigError, Error, Event, MembershipChange, Message, Mode, NodeStatus, Slot,
     StoredRecord,
     agreement::{GroupIdentity, MAX_ADDRESS_BYTES},
     core::{LocalRequest, Output, Paxos, PeerRequest, Reply, Request},
     founding::Refusal,
     library::message::{Body, UniqueId},
+    notice::{self, Throttle},
 };
 use calls::Calls;
 use delivery::{Delivery, slot_of};
 use download::Download;
+use holds::Holds;
 use log::Log;
 use requests::Requests;
 use upload::Upload;
+
+/// The most characters of a program's error that a node logs, or sends to a peer.
+const MAX_REASON_CHARS: usize = 300;
 
 /// Work that a [`RawNode`] gives to its program.
 #[derive(Debug)]
@@ -62,10 +69,12 @@ pub enum Work<C> {
 /// With [`Config::seed`], the same calls always give the same results.
 ///
 /// ```
-/// use paxos::{Config, Event, MemoryStorage, NodeId, Storage, Time, raw_node::{RawNode, Work}};
+/// use paxos::raw_node::{RawNode, Work};
+/// use paxos::{Applied, Config, Event, MemoryStorage, NodeId, Storage, Time};
 ///
 /// let mut storage = MemoryStorage::default();
-/// let mut node = RawNode::open(Config::new(NodeId(1), [NodeId(1)]), storage.load()?, 0)?;
+/// let config = Config::new(NodeId(1), [NodeId(1)]);
+/// let mut node = RawNode::open(config, storage.load()?, Applied::NOTHING)?;
 /// node.propose("hello", ());
 /// let mut commands = Vec::new();
 /// while let Some(action) = node.poll(Time::ZERO)? {
@@ -91,22 +100,37 @@ pub struct RawNode<C> {
     delivery: Delivery,
     download: Download,
     uploads: BTreeMap<NodeId, Upload>,
+    holds: Holds,
+    /// The group of the state with which the program has started, unless that is the initial state.
+    state_group: Option<GroupIdentity>,
     inbox: VecDeque<Message>,
     /// Requests to the core whose replies are not needed.
     submitted: VecDeque<LocalRequest>,
     outbox: VecDeque<Message>,
     /// The events that need not wait for earlier commands.
     events: VecDeque<Event<C>>,
-    /// While this is set, `poll` returns no event except `Send`, and keeps the others.
-    pub(crate) are_events_paused: bool,
+    are_events_paused: bool,
     reported_leader: Option<NodeId>,
+    throttle: Throttle,
+    /// The time of the latest `poll`.
+    now: Time,
     /// The time of the first `poll` of this turn. Timers that expire later wait for the next turn:
     /// the replies that would stop them may be in the program's queue, and a turn has to end.
     turn_start: Option<Time>,
-    /// Whether `poll` has returned `None`, and there was no input since.
-    is_idle: bool,
+    activity: Activity,
     last_seq: u64,
     failure: Option<Error>,
+}
+
+/// What the next `poll` has to do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    /// The program has made a call that `poll` has not seen.
+    HasInput,
+    /// The core has had all input, and events may be left.
+    HasEvents,
+    /// `poll` has returned `None`, and only a timer can bring more work.
+    Idle,
 }
 
 impl<C> RawNode<C> {
@@ -116,8 +140,14 @@ impl<C> RawNode<C> {
     /// # Errors
     ///
     /// If `config` is invalid, or the records are damaged or do not fit `config` or `applied`.
-    pub fn open(config: Config, records: Vec<StoredRecord>, applied: u64) -> Result<Self, Error> {
+    pub fn open(
+        config: Config,
+        records: Vec<StoredRecord>,
+        applied: Applied,
+    ) -> Result<Self, Error> {
         config.validate()?;
+        let state_group = (applied.index > 0).then_some(applied.group);
+        let applied = applied.index;
         let me = config.me;
         let seed = config.seed.unwrap_or_else(|| RandomState::new().hash_one(()));
         let mut rng = Rng::new(seed).fork(me.0.into());
@@ -131,6 +161,16 @@ impl<C> RawNode<C> {
             Err(ConfigError::WrongLog) => return Err(Error::WrongStorage),
             result => result?,
         };
+
+        // The initial state is known by its origin, and any later one by its group. A node that has no
+        // membership yet checks them when it gets one.
+        if let Some(membership) = core.membership() {
+            check_group(state_group, membership.group)?;
+            let has_initial_state = applied == 0 && core.config.mode == Mode::Append;
+            if has_initial_state && core.config.origin != core.origin() {
+                return Err(Error::OtherOrigin);
+            }
+        }
 
         // A state with commands that this log cannot have delivered shows that the log was lost.
         // Only a member gets commands, and the only voter votes for each of them.
@@ -153,17 +193,24 @@ impl<C> RawNode<C> {
             delivery: Delivery::new(applied),
             download: Download::default(),
             uploads: BTreeMap::new(),
+            holds: Holds::default(),
+            state_group,
             inbox: VecDeque::new(),
             submitted: VecDeque::new(),
             outbox: VecDeque::new(),
             events: VecDeque::new(),
             are_events_paused: false,
             reported_leader: None,
+            throttle: Throttle::default(),
+            now: Time::ZERO,
             turn_start: None,
-            is_idle: false,
+            activity: Activity::HasInput,
             last_seq: 0,
-            failure: has_lost_log.then_some(Error::StorageLost),
+            failure: None,
         };
+        if has_lost_log {
+            node.fail(Error::StorageLost);
+        }
         node.save_mark();
         Ok(node)
     }
@@ -239,13 +286,17 @@ impl<C> RawNode<C> {
     ///
     /// If the group refuses this node or has removed it. All later calls fail too.
     pub fn poll(&mut self, now: Time) -> Result<Option<Work<C>>, Error> {
+        self.now = now;
         let turn_start = *self.turn_start.get_or_insert(now);
-        if self.failure.is_none() {
+
+        // Between two commands of a batch, the core has nothing to do unless there is input.
+        let is_within_batch = self.activity == Activity::HasEvents && self.delivery.has_commands();
+        if self.failure.is_none() && !is_within_batch {
             self.handle_input(now);
             self.run_core(now, turn_start);
         }
+        self.activity = Activity::HasEvents;
         if let Some(error) = &self.failure {
-            self.is_idle = false;
             return Err(error.duplicate());
         }
 
@@ -253,8 +304,8 @@ impl<C> RawNode<C> {
             Some(event) => Some(Work::Event(event)),
             None => self.log.next_job().map(Work::Disk),
         };
-        self.is_idle = action.is_none();
-        if self.is_idle {
+        if action.is_none() {
+            self.activity = Activity::Idle;
             self.turn_start = None;
         }
         Ok(action)
@@ -264,7 +315,7 @@ impl<C> RawNode<C> {
     /// while actions may be left.
     #[must_use]
     pub fn deadline(&self) -> Time {
-        if !self.is_idle {
+        if self.activity != Activity::Idle {
             return Time::ZERO;
         }
 
@@ -277,7 +328,7 @@ impl<C> RawNode<C> {
             self.calls.deadline(),
             request_deadline,
             self.download.deadline(),
-            self.delivery.retention.deadline(),
+            self.holds.deadline(),
             self.uploads.values().map(Upload::deadline).min(),
         ];
         timers.into_iter().flatten().min().unwrap_or(Time(u64::MAX))
@@ -289,7 +340,7 @@ impl<C> RawNode<C> {
     ///
     /// If the job came from another `RawNode`, which includes this member before a restart.
     pub fn disk_done(&mut self, done: DiskDone) {
-        self.is_idle = false;
+        self.activity = Activity::HasInput;
         self.log.finish_job(done);
     }
 
@@ -299,14 +350,14 @@ impl<C> RawNode<C> {
     ///
     /// If `index` is beyond the last command that the program has received.
     pub fn compact(&mut self, index: u64) {
-        self.is_idle = false;
+        self.activity = Activity::HasInput;
         self.delivery.allow_compaction(index);
     }
 
     /// See [`Node::send_snapshot`](crate::Node::send_snapshot). `poll` reads `data`, so a reader
     /// that must not delay the node should return `WouldBlock`.
     pub fn send_snapshot(&mut self, to: NodeId, index: u64, data: impl Read + Send + 'static) {
-        self.is_idle = false;
+        self.activity = Activity::HasInput;
         self.start_upload(to, index, Box::new(data));
     }
 
@@ -320,8 +371,25 @@ impl<C> RawNode<C> {
             self.download.installing.take() == Some(index),
             "`snapshot_installed({index})` needs the last chunk of a snapshot with that index"
         );
-        self.delivery.applied = index;
-        self.submit(LocalRequest::Install(slot_of(index)));
+        self.finish_download(index);
+    }
+
+    /// See [`Node::refuse_snapshot`](crate::Node::refuse_snapshot).
+    ///
+    /// # Panics
+    ///
+    /// Unless the last chunk of a snapshot has just come.
+    pub fn refuse_snapshot(&mut self, reason: impl fmt::Display) {
+        assert!(
+            self.download.installing.take().is_some(),
+            "`refuse_snapshot` needs the last chunk of a snapshot"
+        );
+        self.reject_download(&reason.to_string());
+    }
+
+    /// See [`Node::set_behind`](crate::Node::set_behind).
+    pub fn set_behind(&mut self, is_behind: bool) {
+        self.paxos.core_mut().set_behind(is_behind);
     }
 
     /// See [`Node::leader`](crate::Node::leader).
@@ -344,15 +412,36 @@ impl<C> RawNode<C> {
         self.paxos.core()
     }
 
+    /// Sets whether `poll` returns no event except `Send`, and keeps the others.
+    #[cfg(any(feature = "net", feature = "testing"))]
+    pub(crate) fn pause_events(&mut self, are_paused: bool) {
+        self.are_events_paused = are_paused;
+    }
+
     /// Queues a request to the core for the next `poll`. Its reply is dropped.
     pub(crate) fn submit(&mut self, request: LocalRequest) {
-        self.is_idle = false;
+        self.activity = Activity::HasInput;
         self.submitted.push_back(request);
     }
 
     /// Stops the node: `poll` returns only `error` from now on.
     pub(crate) fn fail(&mut self, error: Error) {
-        self.failure.get_or_insert(error);
+        if self.failure.is_none() {
+            let level = if matches!(error, Error::Removed) { Level::INFO } else { Level::ERROR };
+            self.notice(level, format!("has stopped: {error}"));
+            self.failure = Some(error);
+        }
+    }
+
+    /// Logs a sentence about this node, unless that sentence has appeared too often.
+    fn notice(&mut self, level: Level, sentence: String) {
+        let Some(line) = self.throttle.admit(self.now, sentence) else { return };
+        let me = self.config().me;
+        match level {
+            Level::ERROR => tracing::error!(target: "paxos", "{me} {line}"),
+            Level::WARN => tracing::warn!(target: "paxos", "{me} {line}"),
+            _ => tracing::info!(target: "paxos", "{me} {line}"),
+        }
     }
 
     fn config(&self) -> &Config {
@@ -361,7 +450,7 @@ impl<C> RawNode<C> {
 
     /// Begins a new turn, whose time is that of the next `poll`.
     fn start_turn(&mut self) {
-        self.is_idle = false;
+        self.activity = Activity::HasInput;
         self.turn_start = None;
     }
 
@@ -413,7 +502,7 @@ impl<C> RawNode<C> {
             self.addresses.entry(from).or_insert(address);
         }
 
-        match message.body {
+        match *message.body {
             Body::Request(call, request) => self.on_peer_request(now, from, call, request),
             Body::Reply(call, reply) => self.on_peer_reply(now, from, call, reply),
             // The core checks the group of a call, but never sees the transfer of a snapshot.
@@ -432,9 +521,12 @@ impl<C> RawNode<C> {
         }
 
         self.tick_calls(now, turn_start);
+        // A failed upload ends its hold, after which the loop may compact.
+        self.tick_uploads(now, turn_start);
+        self.tick_holds(now, turn_start);
         loop {
             self.submit_requests(now);
-            self.submit_compaction(turn_start);
+            self.submit_compaction();
             self.collect_effects(now);
 
             let saved = self.paxos.saved_lsn();
@@ -452,7 +544,6 @@ impl<C> RawNode<C> {
         }
 
         self.tick_download(now, turn_start);
-        self.tick_uploads(now, turn_start);
     }
 
     /// Moves the core's records to the log, and its actions to the queues of messages and events.
@@ -470,6 +561,10 @@ impl<C> RawNode<C> {
     }
 
     fn on_output(&mut self, output: Output) {
+        if let Some((level, sentence)) = notice::describe(&output) {
+            self.notice(level, sentence);
+        }
+
         match output {
             Output::Decided { .. } if self.config().mode == Mode::Explicit => {}
             Output::Decided { .. } | Output::ReadReady { .. } => self.delivery.push(output),
@@ -480,7 +575,12 @@ impl<C> RawNode<C> {
             }
             Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(from),
             Output::Membership { membership, addresses } => {
+                if let Err(error) = check_group(self.state_group, membership.group) {
+                    self.fail(error);
+                }
+                self.notice(Level::INFO, format!("has {membership}"));
                 self.addresses.extend(addresses);
+                self.holds.retention.release(|peer, _| membership.member(peer).is_none());
                 self.events.push_back(Event::MembershipChanged { membership, client: None });
             }
             Output::Changed { responder, membership } => {
@@ -490,14 +590,17 @@ impl<C> RawNode<C> {
                 }
             }
             Output::Removed => self.fail(Error::Removed),
+            Output::LeftBehind => self.fail(Error::LeftBehind),
+            Output::Refused(Refusal::OtherOrigin) => self.fail(Error::OtherOrigin),
             Output::FounderDiffers { peer, .. } | Output::Refused(Refusal::Foreign(peer)) => {
                 self.fail(ConfigError::PeerDiffers(peer).into());
             }
             Output::VotesLost | Output::Refused(_) => self.fail(Error::StorageLost),
-            Output::Contradiction { slot } => {
-                tracing::error!(%slot, "a peer has another value: the nodes may have diverged");
-            }
-            Output::RoleChanged { .. } | Output::Ignored(_) => {}
+            Output::RoleChanged { .. }
+            | Output::NoLeader(_)
+            | Output::LeaderReached(_)
+            | Output::Contradiction { .. }
+            | Output::Ignored(_) => {}
         }
     }
 
@@ -522,6 +625,18 @@ impl<C> RawNode<C> {
             .or_else(|| self.next_state_missing(turn_start))
             .or_else(|| self.requests.next_expired(turn_start))
     }
+}
+
+/// Checks that the program's state, if it belongs to a group, belongs to the node's `own`.
+fn check_group(state: Option<GroupIdentity>, own: GroupIdentity) -> Result<(), Error> {
+    match state {
+        Some(state) if state != own => Err(Error::ForeignState { state, own }),
+        _ => Ok(()),
+    }
+}
+
+fn shorten(reason: &str) -> String {
+    reason.chars().take(MAX_REASON_CHARS).collect()
 }
 
 impl<C> fmt::Debug for RawNode<C> {

@@ -4,13 +4,14 @@
 //! `examples/async.rs` for a complete program.
 //!
 //! ```
-//! use paxos::{Config, Event, MemoryStorage, NodeId, server};
+//! use paxos::{Applied, Config, Event, MemoryStorage, NodeId, server};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let id = NodeId(1);
 //! let config = Config::new(id, [id]).with_addresses([(id, "127.0.0.1:0")]);
-//! let (handle, mut events) = server::start(config, None, MemoryStorage::default(), 0).await?;
+//! let storage = MemoryStorage::default();
+//! let (handle, mut events) = server::start(config, None, storage, Applied::NOTHING).await?;
 //! handle.propose("hello", "my client")?;
 //! while let Some(event) = events.recv().await? {
 //! #   assert!(!matches!(event, Event::Failed { .. }), "{event:?}");
@@ -26,13 +27,18 @@
 //!
 //! # Limits
 //!
-//! - The node does not wait for a program that reads its events slowly, so it keeps voting and
-//!   leading. New requests get [`Refused::Busy`] instead. On a follower, unread commands stay in
-//!   memory, like the whole log up to the next [`compact`](Handle::compact).
+//! - The node does not wait for a program that reads its events slowly, so it keeps voting. New
+//!   requests get [`Refused::Busy`] instead. On a follower, unread commands stay in memory, like the
+//!   whole log up to the next [`compact`](Handle::compact).
+//! - A node is [behind](Node::set_behind) while a command or a read has been unread for 2 s, or about
+//!   3,000 of them are. It then leaves the leadership to another voter. A learner is promoted only once
+//!   its program reads each command within 50 ms. So apply each event before you read the next one.
+//!   A program that hangs within an event is noticed only once another command or read waits.
 //! - The connections run on the caller's runtime, so its threads must not block for long.
 //! - The network must be trusted: peers are not authenticated, and nothing is encrypted. Whoever
 //!   can connect can also replace a member.
 
+mod progress;
 mod replacement;
 mod transport;
 
@@ -60,10 +66,11 @@ use tokio::sync::{
 
 pub use self::replacement::ReplaceError;
 use self::{
+    progress::Progress,
     replacement::Group,
     transport::{Incoming, Outbox},
 };
-use crate::{Config, Error, Event, MembershipChange, Node, NodeId, NodeStatus, Storage};
+use crate::{Applied, Config, Error, Event, MembershipChange, Node, NodeId, NodeStatus, Storage};
 
 /// The maximum number of requests whose event the program has not read yet.
 pub const MAX_PENDING_REQUESTS: usize = 16_384;
@@ -77,6 +84,9 @@ const MAX_UNREAD_EVENTS: usize = 4096;
 
 /// The longest time that a stopping leader waits for its successor, in election timeouts.
 const HANDOVER_TIMEOUTS: u32 = 2;
+
+/// The longest time for which dropping [`Events`] waits for the node's thread.
+const MAX_DROP_WAIT: Duration = Duration::from_secs(5);
 
 /// The cluster id in the handshake. All groups use the same: the node itself checks the group
 /// identity in each message.
@@ -114,7 +124,7 @@ pub async fn start<C: Send + 'static>(
     config: Config,
     listen: Option<&str>,
     storage: impl Storage + Send + 'static,
-    applied: u64,
+    applied: Applied,
 ) -> Result<(Handle<C>, Events<C>), StartError> {
     config.validate().map_err(Error::Config)?;
     let me = config.me;
@@ -153,6 +163,7 @@ pub async fn start<C: Send + 'static>(
         outbox,
         status: status_sender,
         unread: Arc::clone(&unread),
+        progress: Progress::default(),
         stop_by: None,
         events,
     };
@@ -273,6 +284,11 @@ impl<C> Handle<C> {
         _ = self.inbox.send(Input::SnapshotInstalled(index));
     }
 
+    /// Calls [`Node::refuse_snapshot`].
+    pub fn refuse_snapshot(&self, reason: impl fmt::Display) {
+        _ = self.inbox.send(Input::RefuseSnapshot(reason.to_string()));
+    }
+
     /// Calls [`Node::transfer_leadership`].
     pub fn transfer_leadership(&self, to: NodeId) {
         _ = self.inbox.send(Input::TransferLeadership(to));
@@ -313,7 +329,10 @@ impl<C> Handle<C> {
     }
 }
 
-/// The events of a running node, except for [`Event::Send`]. Dropping this stops the node at once.
+/// The events of a running node, except for [`Event::Send`].
+///
+/// Dropping this stops the node without a handover. The drop blocks until a write in progress has ended,
+/// for at most 5 s. So the node can be started again at once, with the same storage and port.
 pub struct Events<C> {
     receiver: UnboundedReceiver<Event<Pending<C>>>,
     /// The total [`weight`] of the events in the channel.
@@ -359,6 +378,14 @@ impl<C> Events<C> {
 impl<C> Drop for Events<C> {
     fn drop(&mut self) {
         _ = self.inbox.send(Input::Stop);
+
+        // The wait has a limit, because the storage may hang, or may itself wait for this thread.
+        let start = Instant::now();
+        while self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
+            && start.elapsed() < MAX_DROP_WAIT
+        {
+            thread::sleep(Duration::from_millis(1));
+        }
     }
 }
 
@@ -371,8 +398,8 @@ fn weight<C>(event: &Event<C>) -> usize {
 /// Returns the event with the program's own client. Its request no longer counts as pending.
 fn release_permit<C>(event: Event<Pending<C>>) -> Event<C> {
     match event {
-        Event::Committed { index, command, client } => {
-            Event::Committed { index, command, client: client.map(|pending| pending.client) }
+        Event::Committed { group, index, command, client } => {
+            Event::Committed { group, index, command, client: client.map(|pending| pending.client) }
         }
         Event::ReadReady { client: pending } => Event::ReadReady { client: pending.client },
         Event::Failed { client: pending, error } => Event::Failed { client: pending.client, error },
@@ -423,6 +450,7 @@ enum Input<C> {
         data: Box<dyn Read + Send>,
     },
     SnapshotInstalled(u64),
+    RefuseSnapshot(String),
     TransferLeadership(NodeId),
     Group(oneshot::Sender<Option<Group>>),
     /// The channel of events is no longer full.
@@ -446,6 +474,7 @@ struct Driver<S, C> {
     outbox: Outbox,
     status: watch::Sender<NodeStatus>,
     unread: Arc<AtomicUsize>,
+    progress: Progress,
     /// While the node hands over its leadership, the time at which it stops even without a successor.
     stop_by: Option<Instant>,
     /// The last field, so that the channel closes after the storage.
@@ -495,6 +524,7 @@ impl<S: Storage, C> Driver<S, C> {
             Input::Compact(index) => self.node.compact(index),
             Input::SendSnapshot { to, index, data } => self.node.send_snapshot(to, index, data),
             Input::SnapshotInstalled(index) => self.node.snapshot_installed(index),
+            Input::RefuseSnapshot(reason) => self.node.refuse_snapshot(reason),
             Input::TransferLeadership(to) => self.node.transfer_leadership(to),
             Input::Group(reply) => _ = reply.send(Group::of(&self.node.raw)),
             Input::Wake => {}
@@ -532,10 +562,17 @@ impl<S: Storage, C> Driver<S, C> {
 
     /// Passes the node's messages to the transport, and its other events to the program.
     fn handle_events(&mut self) -> Result<(), Error> {
+        let now = Instant::now();
+        let is_voter = self.node.raw.core().is_voter();
+        self.node.set_behind(self.progress.is_behind(now, self.unread.load(SeqCst), is_voter));
+
         while let Some(event) = self.poll()? {
             if let Event::Send(message) = event {
                 self.outbox.send(self.node.address(message.to()), message);
             } else {
+                let needs_state =
+                    matches!(event, Event::Committed { .. } | Event::ReadReady { .. });
+                self.progress.on_sent(now, weight(&event), needs_state);
                 self.unread.fetch_add(weight(&event), SeqCst);
                 _ = self.events.send(event);
             }
@@ -545,7 +582,7 @@ impl<S: Storage, C> Driver<S, C> {
 
     /// Returns the next event. While the channel of events is full, that can only be a message.
     fn poll(&mut self) -> Result<Option<Event<Pending<C>>>, Error> {
-        self.node.raw.are_events_paused = self.unread.load(SeqCst) >= MAX_UNREAD_EVENTS;
+        self.node.raw.pause_events(self.unread.load(SeqCst) >= MAX_UNREAD_EVENTS);
         self.node.poll()
     }
 }

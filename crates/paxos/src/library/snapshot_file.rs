@@ -1,4 +1,6 @@
 //! The latest snapshot of a program's state, in the format of [`wal::snapshots`].
+//!
+//! The payload is the identity of the group, in 8 bytes, and then the program's data.
 
 use std::{
     fmt,
@@ -12,10 +14,10 @@ use wal::{
     snapshots::{PayloadWriter, SnapshotStore, file_name},
 };
 
-use crate::{SnapshotChunk, library::error::invalid_data};
+use crate::{Applied, GroupIdentity, SnapshotChunk, library::error::invalid_data};
 
-/// Keeps the latest snapshot of a program's state, with its index and a checksum, in a directory of
-/// its own.
+/// Keeps the latest snapshot of a program's state, with its [`Applied`] and a checksum, in a
+/// directory of its own.
 ///
 /// A crash leaves either the previous snapshot or the whole new one. An older snapshot never
 /// replaces a newer one. The directory is locked, and only its owner can read it.
@@ -26,14 +28,17 @@ use crate::{SnapshotChunk, library::error::invalid_data};
 /// ```
 /// use std::io::Read;
 ///
-/// # let dir = tempfile::tempdir()?;
-/// let mut snapshots = paxos::SnapshotFile::open(dir.path().join("snapshot"))?;
-/// snapshots.write(7, |file| file.write_all(b"state"))?;
+/// use paxos::{Applied, GroupIdentity, SnapshotFile};
 ///
-/// let (index, mut file) = snapshots.read()?.expect("a snapshot was written");
+/// # let dir = tempfile::tempdir()?;
+/// let mut snapshots = SnapshotFile::open(dir.path().join("snapshot"))?;
+/// let applied = Applied { group: GroupIdentity(1), index: 7 };
+/// snapshots.write(applied, |file| file.write_all(b"state"))?;
+///
+/// let (saved, mut file) = snapshots.read()?.expect("a snapshot was written");
 /// let mut state = String::new();
 /// file.read_to_string(&mut state)?;
-/// assert_eq!((index, state.as_str()), (7, "state"));
+/// assert_eq!((saved, state.as_str()), (applied, "state"));
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub struct SnapshotFile {
@@ -72,7 +77,7 @@ impl SnapshotFile {
         Ok(snapshots)
     }
 
-    /// Saves what `serialize` writes as the state up to `index`, and returns once it is durable.
+    /// Saves what `serialize` writes as the state up to `applied`, and returns once it is durable.
     /// The program then calls [`Node::compact`](crate::Node::compact).
     ///
     /// # Errors
@@ -81,10 +86,11 @@ impl SnapshotFile {
     /// log must then not be compacted.
     pub fn write(
         &mut self,
-        index: u64,
+        applied: Applied,
         serialize: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        let written = self.store.create(index).and_then(|mut writer| {
+        let index = applied.index;
+        let written = self.create(applied).and_then(|mut writer| {
             serialize(&mut writer)?;
             self.finish(index, writer)
         });
@@ -96,21 +102,29 @@ impl SnapshotFile {
         Ok(())
     }
 
-    /// Returns the snapshot's index and a buffered reader of its data, or `None` if there is no
-    /// intact snapshot. A later snapshot does not affect the reader.
+    /// Returns the snapshot's last command and a buffered reader of its data, or `None` if there is
+    /// no intact snapshot. A later snapshot does not affect the reader.
     ///
     /// # Errors
     ///
     /// If the disk fails. If the data is corrupt, the reader fails before it returns the last byte.
-    pub fn read(&self) -> io::Result<Option<(u64, impl Read + Send + use<>)>> {
+    pub fn read(&self) -> io::Result<Option<(Applied, impl Read + Send + use<>)>> {
         let Some(index) = self.latest else { return Ok(None) };
-        let reader = self.store.open(index).map_err(|error| self.failed("read", &error))?;
-        Ok(Some((index, reader)))
+        let failed = |error| self.failed("read", &error);
+        let mut reader = self.store.open(index).map_err(failed)?;
+
+        let mut group = [0; 8];
+        reader.read_exact(&mut group).map_err(failed)?;
+        let group = GroupIdentity(u64::from_le_bytes(group));
+        Ok(Some((Applied { group, index }, reader)))
     }
 
     /// Saves a chunk of a peer's snapshot, and returns whether the snapshot is now complete and
     /// durable. The program then loads it with [`read`](Self::read), and calls
     /// [`Node::snapshot_installed`](crate::Node::snapshot_installed).
+    ///
+    /// The last chunk replaces the saved snapshot. So to [refuse](crate::Node::refuse_snapshot) a
+    /// snapshot, check its chunks as they come, and do not pass in the last one.
     ///
     /// # Errors
     ///
@@ -120,12 +134,19 @@ impl SnapshotFile {
         Ok(chunk.is_last)
     }
 
+    /// Starts a new snapshot, and writes its group.
+    fn create(&self, applied: Applied) -> io::Result<PayloadWriter> {
+        let mut writer = self.store.create(applied.index)?;
+        writer.write_all(&applied.group.0.to_le_bytes())?;
+        Ok(writer)
+    }
+
     fn append(&mut self, chunk: &SnapshotChunk) -> io::Result<()> {
         let index = chunk.index;
         let mut writer = match self.incoming.take() {
             _ if chunk.offset == 0 => {
                 self.store.discard_unfinished()?;
-                self.store.create(index)?
+                self.create(Applied { group: chunk.group, index })?
             }
             Some(incoming) if incoming.index == index && incoming.received == chunk.offset => {
                 incoming.writer

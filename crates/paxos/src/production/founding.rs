@@ -75,7 +75,7 @@ pub enum Outcome {
     },
 }
 
-/// The reason why a node without a membership can never get one.
+/// The reason why a node without a membership cannot get one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// This peer's group has known the node with another disk, or with records that are now gone.
@@ -86,6 +86,8 @@ pub enum Refusal {
     Foreign(NodeId),
     /// The node joins a group that knows its id with another disk, or with records that are now gone.
     IdUsed,
+    /// The node joins a group that has another origin. It can join after a restart with that origin.
+    OtherOrigin,
 }
 
 /// A core that can carry the messages and records of founding.
@@ -275,6 +277,15 @@ impl Founding {
         }
     }
 
+    /// Gives a node that has yet to join its group the origin of its present configuration. Call it
+    /// before the first [`tick`](Self::tick).
+    pub(crate) fn correct_origin(&mut self, origin: String) {
+        if self.roster.founders.is_empty() && self.roster.origin != origin {
+            self.roster.origin = origin;
+            self.is_saved = false;
+        }
+    }
+
     /// Returns this node's roster, which may not be durable yet.
     #[must_use]
     pub fn roster(&self) -> &Roster {
@@ -314,7 +325,12 @@ impl Roster {
     fn computed_disk(&self) -> DiskId {
         let ids = self.founders.iter().map(|node| u64::from(node.0));
         let words = ids.chain([u64::MAX]).chain(self.origin.bytes().map(u64::from));
-        DiskId(words.fold(0, |hash, word| Rng::new(hash ^ word).next_u64()))
+        DiskId(hash(words))
+    }
+
+    /// Returns a hash of the origin, which is short enough for any message.
+    pub(crate) fn origin_hash(&self) -> u64 {
+        hash(self.origin.bytes().map(u64::from))
     }
 
     fn has_computed_disk(&self) -> bool {
@@ -341,6 +357,10 @@ impl Roster {
         let disk = |(node, member): (&NodeId, &Member)| (*node, member.disk);
         self.list.iter().map(disk).eq(other.list.iter().map(disk))
     }
+}
+
+fn hash(words: impl Iterator<Item = u64>) -> u64 {
+    words.fold(0, |hash, word| Rng::new(hash ^ word).next_u64())
 }
 
 /// Prints the node and its step, to keep traces short.

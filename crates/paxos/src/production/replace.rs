@@ -42,7 +42,8 @@ pub enum Step {
     Change(MembershipChange),
     /// The new node is catching up. Plan again in a moment.
     Wait {
-        /// The number of slots that it lacks, or `None` if it does not answer the leader.
+        /// The number of slots that it lacks, or `None` if it does not answer the leader. With 0, it
+        /// has yet to apply the slots.
         lag: Option<u64>,
     },
     /// The new node is a voter, and the old one is removed.
@@ -72,15 +73,22 @@ impl Replacement {
 
         let promote = MembershipChange::Promote(self.new);
         let remove = MembershipChange::Remove(self.old);
+        // The only member that is not among the leader's peers is the leader.
+        let is_old_dead = peers.iter().any(|peer| peer.node == self.old && !answers(peer));
+
         if membership.is_voter(self.new) {
-            return Ok(if old.is_some() { Step::Change(remove) } else { Step::Done });
+            // The new node may have to take the leadership over, which it refuses while it is behind.
+            let behind = peers.iter().find(|peer| peer.node == self.new && peer.is_behind);
+            return Ok(match behind {
+                _ if old.is_none() => Step::Done,
+                Some(peer) if answers(peer) && !is_old_dead => Step::Wait { lag: peer.lag },
+                _ => Step::Change(remove),
+            });
         }
         if let Some(wait) = wait_for_learner(self.new, peers) {
             return Ok(wait);
         }
 
-        // The only member that is not among the leader's peers is the leader.
-        let is_old_dead = peers.iter().any(|peer| peer.node == self.old && !answers(peer));
         let is_full = membership.apply(&promote).is_err();
         if old.is_some() && (is_old_dead || is_full) {
             Ok(Step::Change(remove))
@@ -115,10 +123,11 @@ pub fn wait_for_learner(learner: NodeId, peers: &[PeerHealth]) -> Option<Step> {
     }
 }
 
-/// Returns whether a peer of the leader answers, and is close enough behind it to be promoted.
+/// Returns whether a peer of the leader answers, and is close enough to be promoted: it has nearly
+/// all slots, and has nearly applied them.
 #[must_use]
 pub fn has_caught_up(peer: &PeerHealth) -> bool {
-    answers(peer) && peer.lag.is_some_and(|slots| slots <= MAX_LAG_SLOTS)
+    answers(peer) && !peer.is_behind && peer.lag.is_some_and(|slots| slots <= MAX_LAG_SLOTS)
 }
 
 fn answers(peer: &PeerHealth) -> bool {

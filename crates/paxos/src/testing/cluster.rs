@@ -62,6 +62,8 @@ pub(super) fn run(
             true_report: rng.pick(&[0, 1000, 1000]),
             false_report: rng.pick(&[0, 5, 50]),
             disk_stall: rng.pick(&[0, 5]),
+            slow_load: rng.pick(&[0, 300]),
+            refused_snapshot: rng.pick(&[0, 400]),
             crash: rng.pick(&[0, 1, 3]),
             crash_at_change: if has_operator { rng.pick(&[0, 70, 150]) } else { 0 },
         },
@@ -105,6 +107,7 @@ pub(super) fn run(
     while !cluster.is_quiescent() {
         cluster.step();
     }
+    cluster.hang_leader();
 
     let World { report, history, checker, .. } = cluster.world;
     report.commands += history.committed_count();
@@ -130,6 +133,7 @@ fn random_configs(seed: u64, rng: &mut Rng) -> Vec<Config> {
     config.tuning.max_batch_commands = rng.pick(&[2, config.tuning.max_batch_commands]);
     config.tuning.max_queue_commands = rng.pick(&[8, config.tuning.max_queue_commands]);
     config.tuning.max_page_bytes = rng.pick(&[100, config.tuning.max_page_bytes]);
+    config.tuning.max_held_bytes = rng.pick(&[500, 3000, config.tuning.max_held_bytes]);
     config.can_found_with_majority = seed % 7 == 6;
 
     // The members may differ in the remaining options.
@@ -176,6 +180,29 @@ impl Cluster<'_> {
             if replica.wake_time() <= now {
                 replica.wake(&mut self.world);
             }
+        }
+    }
+
+    /// Lets the program of the settled group's leader hang, until another node has served.
+    fn hang_leader(&mut self) {
+        let Some(newest) = self.world.checker.memberships().newest() else { return };
+        let can_lead = |voter: &&NodeId| self.replicas[index(**voter)].config().can_lead;
+        let candidates: Vec<_> =
+            newest.voters.keys().filter(can_lead).map(|voter| index(*voter)).collect();
+        let leader = candidates.iter().copied().find(|i| self.replicas[*i].is_leader());
+        let (Some(leader), 2..) = (leader, candidates.len()) else { return };
+
+        self.world.report.hung_leaders += 1;
+        self.fault_phase = self.world.now.since(Time::ZERO);
+        self.replicas[leader].push(self.world.now, Input::Hang);
+        self.end_faults();
+        while !self.has_recovered() {
+            self.step();
+        }
+
+        self.replicas[leader].push(self.world.now, Input::Resume);
+        while !self.is_quiescent() {
+            self.step();
         }
     }
 
@@ -310,7 +337,7 @@ impl Cluster<'_> {
         let can_empty_disk = self.can_empty_disk(&self.replicas[target]);
         let can_damage_state = self.can_damage_state(&self.replicas[target]);
         let world = &mut self.world;
-        match world.rng.below(18) {
+        match world.rng.below(20) {
             0 => {
                 for replica in &mut self.replicas {
                     replica.crash(world);
@@ -336,6 +363,11 @@ impl Cluster<'_> {
                 world.cut_links.insert(one_way);
             }
             11 | 12 => self.replicas[target].push(world.now, Input::TransferLeadership(peer)),
+            13 | 14 => {
+                world.report.hangs += 1;
+                self.replicas[target].push(world.now, Input::Hang);
+                self.replicas[target].push(world.within(3000), Input::Resume);
+            }
             _ => world.cut_links.clear(),
         }
     }

@@ -1,7 +1,8 @@
 //! The simulated program around one [`RawNode`]. It checks each event that the node returns.
 //!
 //! The program takes every freedom that the interface allows: it writes, compacts and answers
-//! requests for snapshots late, and passes in new input between two events.
+//! requests for snapshots late, and passes in new input between two events. It may also hang, load a
+//! snapshot for many seconds, or refuse one.
 
 use std::{
     collections::BTreeMap,
@@ -18,16 +19,18 @@ use super::{
     world::{Schedule, Step, World},
 };
 use crate::{
-    Config, Error, Event, MembershipChange, Message, RequestError, SnapshotChunk, Status, Storage,
-    StoredRecord,
+    Applied, Config, Error, Event, GroupIdentity, MembershipChange, Message, RequestError, Slot,
+    SnapshotChunk, Status, Storage, StoredRecord,
     agreement::Ballot,
     core::MAX_CLOCK_DRIFT_PERCENT,
     library::message::{Body, Transfer},
-    raw_node::{DiskDone, DiskJob, RawNode, Work, core_record},
+    raw_node::{DiskDone, DiskJob, RawNode, Work, core_record, slot_of_index},
 };
 
 /// The size of a snapshot that takes several chunks, in bytes.
 const LARGE_SNAPSHOT_BYTES: usize = 600 << 10;
+/// The longest time that a slow program takes to load a snapshot.
+const MAX_LOAD_MILLIS: u64 = 8000;
 /// The time at which a node resumes that is lost or removed.
 const NEVER: Time = Time(u64::MAX);
 /// The longest time for which a node runs on an empty disk.
@@ -57,6 +60,10 @@ pub(super) enum Input {
         index: u64,
     },
     InstallSnapshot(u64),
+    RefuseSnapshot,
+    /// The program stops handling events, as the program of a server does whose database hangs.
+    Hang,
+    Resume,
 }
 
 /// Leaves out the envelope of a message, and the bytes of commands and snapshots.
@@ -65,7 +72,7 @@ impl fmt::Display for Input {
         match self {
             Self::Message(message) => {
                 let from = message.from();
-                match &message.body {
+                match &*message.body {
                     Body::Request(_, request) => write!(f, "{from}  {request:?}"),
                     Body::Reply(_, reply) => write!(f, "{from}  {reply:?}"),
                     Body::Snapshot(Transfer::Chunk(_)) => write!(f, "{from}  Chunk"),
@@ -101,6 +108,10 @@ struct Disk {
     written: Vec<StoredRecord>,
     /// The index of the saved state. The state itself is in the history.
     saved_index: u64,
+    /// The group that the program has saved with that index.
+    saved_group: GroupIdentity,
+    /// The size of all records that were ever written.
+    written_bytes: u64,
     /// If set, picks records that stay although they are no longer needed, which [`Storage`] allows.
     lazy: Option<Rng>,
     /// Makes the next write fail after a part of its records. Holds the seed that picks the part.
@@ -125,6 +136,7 @@ impl Storage for Disk {
         }
 
         self.written = records.to_vec();
+        self.written_bytes += records.iter().map(|record| record.data.len() as u64).sum::<u64>();
         self.records.extend_from_slice(records);
         let mut is_left_over = || self.lazy.as_mut().is_some_and(|rng| rng.chance(950));
         self.records.retain(|record| record.number >= first_needed || is_left_over());
@@ -170,9 +182,9 @@ impl Replica {
         self.config.me
     }
 
-    /// Returns whether the node's latest event named itself as the leader.
+    /// Returns whether the node considers itself the leader.
     pub(super) fn is_leader(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.leader == Some(process.id))
+        self.process.as_ref().is_some_and(|process| process.node.leader() == Some(process.id))
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -352,15 +364,23 @@ struct Process {
     has_new_membership: bool,
     state: Box<dyn State>,
     applied: u64,
-    leader: Option<NodeId>,
     /// The clients that the node holds, by their numbers.
     clients: BTreeMap<u64, Client>,
     last_client: u64,
     request_timeout: Duration,
     /// The chunks received of the current snapshot.
     download: Vec<u8>,
-    /// Whether a complete snapshot waits for `snapshot_installed`.
+    /// Whether a complete snapshot waits for `snapshot_installed` or `refuse_snapshot`.
     is_installing: bool,
+    is_hanging: bool,
+    /// The program's oldest call of `compact` that the node has not carried out.
+    deferred: Option<DeferredCompaction>,
+}
+
+struct DeferredCompaction {
+    upto: Slot,
+    /// The value of [`Disk::written_bytes`] once the records from before the call were written.
+    written_bytes: Option<u64>,
 }
 
 impl Process {
@@ -374,8 +394,12 @@ impl Process {
             "{id} starts at index {applied}, with {} records",
             disk.records.len()
         ));
-        let node = RawNode::open(config, disk.records.clone(), applied)
-            .unwrap_or_else(|error| panic!("progress: {id} cannot restart: {error}"));
+        let node = RawNode::open(
+            config,
+            disk.records.clone(),
+            Applied { group: disk.saved_group, index: applied },
+        )
+        .unwrap_or_else(|error| panic!("progress: {id} cannot restart: {error}"));
         Self::count_restart(&node, applied, world);
         world.checker.on_start(id);
 
@@ -392,12 +416,13 @@ impl Process {
             has_new_membership: false,
             state: world.history.state_at(applied).unwrap_or_else(world.new_state),
             applied,
-            leader: None,
             clients: BTreeMap::new(),
             last_client: 0,
             request_timeout,
             download: Vec::new(),
             is_installing: false,
+            is_hanging: false,
+            deferred: None,
         }
     }
 
@@ -452,6 +477,7 @@ impl Process {
                 return Ok(());
             }
         }
+        self.check_held_log(disk, world);
         self.end_turn(turn_start);
         Ok(())
     }
@@ -477,10 +503,35 @@ impl Process {
         Ok(())
     }
 
+    /// Checks that peers defer a compaction for at most `max_held_bytes` of further records.
+    fn check_held_log(&mut self, disk: &Disk, world: &mut World) {
+        let core = self.node.core();
+        let tuning = core.config.tuning;
+        let compacted = Slot(core.chosen_log().floor().0 + tuning.trailing_slots);
+        self.deferred.take_if(|deferred| deferred.upto <= compacted);
+        let Some(deferred) = &mut self.deferred else { return };
+
+        // Without a job, all earlier records are written, and only later ones are counted.
+        if deferred.written_bytes.is_none() && self.job.is_none() {
+            deferred.written_bytes = Some(disk.written_bytes);
+            world.report.deferred_compactions += 1;
+        }
+        let held_bytes = deferred.written_bytes.map_or(0, |start| disk.written_bytes - start);
+        assert!(
+            held_bytes <= tuning.max_held_bytes,
+            "held log: {} has written {held_bytes} bytes, and still not compacted below slot {}",
+            self.id,
+            deferred.upto,
+        );
+    }
+
     /// Checks that the node has left no expired timer behind, and notes when to wake it.
     fn end_turn(&mut self, turn_start: Time) {
         let id = self.id;
-        if let Some(Client { request, since }) = self.clients.values().next() {
+        // A program that hangs gets no answers.
+        if !self.is_hanging
+            && let Some(Client { request, since }) = self.clients.values().next()
+        {
             let is_in_time = turn_start.since(*since) <= self.request_timeout;
             assert!(is_in_time, "one answer: {id} holds {request:?} beyond the request timeout");
         }
@@ -520,6 +571,12 @@ impl Process {
             Input::Compact => {
                 disk.saved_index = self.applied;
                 self.node.compact(self.applied);
+
+                // A state that is ahead of the log is compacted only once the log has caught up.
+                let upto = slot_of_index(self.applied);
+                if upto <= self.node.core().next_needed() {
+                    self.deferred.get_or_insert(DeferredCompaction { upto, written_bytes: None });
+                }
             }
             Input::SendSnapshot { to, index } => {
                 let data = io::Cursor::new(snapshot_bytes(index));
@@ -536,7 +593,18 @@ impl Process {
                 self.applied = index;
                 disk.saved_index = index;
                 self.is_installing = false;
+                self.deferred = None;
                 self.node.snapshot_installed(index);
+            }
+            Input::RefuseSnapshot => {
+                world.report.refused_snapshots += 1;
+                self.is_installing = false;
+                self.node.refuse_snapshot("the simulated program refuses it");
+            }
+            Input::Hang | Input::Resume => {
+                self.is_hanging = matches!(input, Input::Hang);
+                self.node.pause_events(self.is_hanging);
+                self.node.set_behind(self.is_hanging);
             }
         }
     }
@@ -559,8 +627,14 @@ impl Process {
             }
             Event::MembershipChanged { client: None, .. } => self.has_new_membership = true,
             Event::Send(message) if self.node.address(message.to()).is_none() => {}
-            Event::Send(message) => world.send(&message),
-            Event::Committed { index, command, client } => {
+            Event::Send(message) => {
+                if matches!(*message.body, Body::Snapshot(Transfer::HoldExceeded { .. })) {
+                    world.report.exceeded_holds += 1;
+                }
+                world.send(&message);
+            }
+            Event::Committed { group, index, command, client } => {
+                disk.saved_group = group;
                 self.on_committed(index, &command, client, disk, world);
             }
             Event::ReadReady { client } => {
@@ -581,7 +655,6 @@ impl Process {
                 if leader == Some(id) {
                     world.elections += 1;
                 }
-                self.leader = leader;
             }
             Event::StateMissing => {}
             Event::CompactionDue => self.now_or_later(Input::Compact, world),
@@ -589,7 +662,10 @@ impl Process {
                 let index = world.rng.pick(&[disk.saved_index, applied]);
                 self.now_or_later(Input::SendSnapshot { to: by, index }, world);
             }
-            Event::SnapshotChunk(chunk) => self.on_chunk(&chunk, world),
+            Event::SnapshotChunk(chunk) => {
+                disk.saved_group = chunk.group;
+                self.on_chunk(&chunk, world);
+            }
         }
     }
 
@@ -636,7 +712,19 @@ impl Process {
             assert!(is_intact, "snapshot order: {id} gets a damaged snapshot");
             assert!(chunk.index >= self.applied, "snapshot order: {id} gets an outdated snapshot");
             self.is_installing = true;
-            self.now_or_later(Input::InstallSnapshot(chunk.index), world);
+
+            let is_refused = world.rng.chance(world.rates.refused_snapshot);
+            let input = if is_refused {
+                Input::RefuseSnapshot
+            } else {
+                Input::InstallSnapshot(chunk.index)
+            };
+            if world.rng.chance(world.rates.slow_load) {
+                world.report.slow_loads += 1;
+                self.inbox.insert(world.within(MAX_LOAD_MILLIS), input);
+            } else {
+                self.now_or_later(input, world);
+            }
         }
     }
 

@@ -56,6 +56,8 @@ pub(super) struct FaultRates {
     /// The rate at which a message that has arrived is reported as lost.
     pub(super) false_report: u64,
     pub(super) disk_stall: u64,
+    pub(super) slow_load: u64,
+    pub(super) refused_snapshot: u64,
     pub(super) crash: u64,
     /// The rate of crashes right after a node has learned of a membership.
     pub(super) crash_at_change: u64,

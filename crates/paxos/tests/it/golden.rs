@@ -147,10 +147,11 @@ fn add_envelopes(golden: &mut Golden) {
     golden.section("requests as they are sent");
     let known_stamp = Stamp::Known { group: membership().group, number: 2 };
     let known = Request::Peer(known_stamp, Probe::default().into());
-    let full = Request::Peer(Stamp::Full(membership()), Probe::default().into());
+    let full =
+        Request::Peer(Stamp::Full { membership: membership(), origin: 7 }, Probe::default().into());
     let (name_of, names) = simulator::variants!(Request:
         "known stamp" => Request::Peer(Stamp::Known { .. }, _),
-        "full stamp" => Request::Peer(Stamp::Full(_), _),
+        "full stamp" => Request::Peer(Stamp::Full { .. }, _),
         "founding" => Request::Founding(_),
         "local" => Request::Local(_),
     );
@@ -184,6 +185,7 @@ fn add_replies(golden: &mut Golden) {
             read_seq: 9,
             lease_until: Some(Time(8)),
             can_take_over: true,
+            is_behind: false,
             committed,
             membership: 2,
             is_disk_healthy: true,

@@ -3,10 +3,13 @@
 mod catch_up;
 mod follower_reads;
 mod identity;
+mod large_state;
+mod leadership;
 mod lost_state;
 mod majority;
 mod membership;
 mod messages;
+mod operator_log;
 mod requests;
 mod snapshots;
 mod tie_breaker;
@@ -16,7 +19,8 @@ mod unreachable;
 use std::{mem, time::Duration};
 
 use paxos::{
-    Bytes, Config, Error, Event, MemoryStorage, Message, NodeId, RequestError, Storage, Time,
+    Applied, Bytes, Config, Error, Event, GroupIdentity, MemoryStorage, Message, NodeId,
+    RequestError, Storage, Time,
     raw_node::{DiskJob, RawNode, Work},
 };
 
@@ -63,7 +67,7 @@ fn config(member: usize) -> Config {
 impl Member {
     fn committed(&self) -> Vec<Committed> {
         let command = |event: &Event<u32>| match *event {
-            Event::Committed { index, ref command, client } => {
+            Event::Committed { index, ref command, client, .. } => {
                 Some(Committed { index, command: command.clone(), client })
             }
             _ => None,
@@ -146,7 +150,16 @@ impl Group {
         (group, [leader, (leader + 1) % 3, (leader + 2) % 3])
     }
 
-    fn open(&mut self, member: usize, mut storage: MemoryStorage, applied: u64) -> Member {
+    /// Returns the identity of the group, or a made-up one before it is founded.
+    fn identity(&self) -> GroupIdentity {
+        let mut memberships =
+            self.members.iter().map(|member| member.node.status().consensus.membership);
+        memberships.find_map(|membership| Some(membership?.group)).unwrap_or(GroupIdentity(1))
+    }
+
+    /// Opens a node whose program has this group's commands up to `index`.
+    fn open(&mut self, member: usize, mut storage: MemoryStorage, index: u64) -> Member {
+        let applied = Applied { group: self.identity(), index };
         self.starts += 1;
         let mut config = Config { seed: Some(self.starts), ..config(member) };
         (self.configure)(&mut config);

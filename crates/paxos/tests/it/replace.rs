@@ -25,7 +25,7 @@ fn group(voters: usize) -> Membership {
 fn healthy(node: NodeId) -> PeerHealth {
     let last_contact = Some(Duration::ZERO);
     let lag = Some(0);
-    PeerHealth { node, last_contact, lag, is_disk_stalled: false, is_refused: false }
+    PeerHealth { node, last_contact, lag, ..PeerHealth::default() }
 }
 
 fn replacement() -> Replacement {
@@ -76,6 +76,20 @@ fn old_member_stays_until_new_one_has_caught_up() {
         let peers = [PeerHealth { lag, ..healthy(NEW) }];
         assert_eq!(replacement().next_step(&group, &peers), Ok(Step::Wait { lag }));
     }
+}
+
+#[test]
+fn live_old_member_stays_while_the_new_ones_program_is_behind() {
+    let learner = group(3).apply(&AddLearner(NEW, member(NEW))).unwrap();
+    let voter = learner.apply(&Promote(NEW)).unwrap();
+    let behind = PeerHealth { is_behind: true, ..healthy(NEW) };
+    for group in [&learner, &voter] {
+        let step = replacement().next_step(group, &[healthy(OLD), behind]);
+        assert_eq!(step, Ok(Step::Wait { lag: Some(0) }));
+    }
+
+    let dead = PeerHealth { last_contact: None, ..healthy(OLD) };
+    assert_eq!(replacement().next_step(&voter, &[dead, behind]), Ok(Step::Change(Remove(OLD))));
 }
 
 #[test]

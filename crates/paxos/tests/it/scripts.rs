@@ -25,7 +25,7 @@ use simulator::{Loss, ScriptRunner};
 /// Returns whether a message is routine traffic, which is hidden until a script runs
 /// `show heartbeats`.
 fn is_hidden(text: &str) -> bool {
-    const PREFIXES: [&str; 3] = ["Heartbeat", "Probe", "RoleChanged"];
+    const PREFIXES: [&str; 5] = ["Heartbeat", "Probe", "RoleChanged", "NoLeader", "LeaderReached"];
     PREFIXES.iter().any(|prefix| text.starts_with(prefix))
 }
 
@@ -66,6 +66,7 @@ fn abbreviate(text: &str) -> String {
         ("Membership { membership: membership", "Membership { membership"),
         (", can_take_over: false", ""),
         (", can_take_over: true", ""),
+        (", is_behind: false", ""),
         (", responders: []", ""),
         (", query: b\"\"", ""),
         ("[b\"", "[\""),

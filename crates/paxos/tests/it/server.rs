@@ -5,14 +5,15 @@ use std::{
     net::{SocketAddr, TcpListener},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+        mpsc,
     },
     time::Duration,
 };
 
 use paxos::{
-    ChangeError, Config, Error, Event, FileStorage, MembershipChange, MemoryStorage, NodeId,
-    RequestError, Storage, StoredRecord, Tuning,
+    Applied, ChangeError, Config, Error, Event, FileStorage, MembershipChange, MemoryStorage,
+    NodeId, RequestError, Storage, StoredRecord, Tuning,
     server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, ReplaceError, StartError},
 };
 use tempfile::TempDir;
@@ -58,7 +59,7 @@ async fn start(
         config.with_addresses(ids.into_iter().zip(addrs.to_vec())),
         None,
         open(id),
-        0,
+        Applied::NOTHING,
     );
     let (handle, events) = tokio::spawn(starting).await.unwrap()?;
     Ok(Server { id, handle, events })
@@ -105,7 +106,7 @@ impl Server {
     /// Expects a committed command, and returns its index.
     async fn committed(&mut self, expected: &[u8], expected_client: Option<usize>) -> u64 {
         match self.next().await {
-            Event::Committed { index, command, client } => {
+            Event::Committed { index, command, client, .. } => {
                 assert!(command == expected && client == expected_client, "{client:?}");
                 index
             }
@@ -123,7 +124,7 @@ impl Server {
 fn requests_are_answered_and_emptied_storage_is_refused() {
     run(async {
         let addrs = free_addrs();
-        let [mut leader, second, mut third] = start_group(&addrs, &memory).await;
+        let [mut leader, mut second, mut third] = start_group(&addrs, &memory).await;
         let handle = leader.handle.clone();
         let largest = vec![7; 1 << 20];
         std::thread::scope(|scope| _ = scope.spawn(|| handle.propose(&largest[..], 1).unwrap()));
@@ -150,6 +151,7 @@ fn requests_are_answered_and_emptied_storage_is_refused() {
         assert!(matches!(emptied.recv().await, Err(Error::StorageLost)));
         assert!(matches!(emptied.recv().await, Ok(None)));
 
+        second.committed(&largest, None).await;
         handle.transfer_leadership(second.id);
         wait_until(&|| handle.leader() == Some(second.id)).await;
         drop(leader);
@@ -201,7 +203,7 @@ async fn start_other(mut config: Config, address: &str) -> Server {
     config.tuning.election_timeout = ELECTION_TIMEOUT;
     let id = config.me;
     let config = config.with_addresses([(id, address)]);
-    let (handle, events) = server::start(config, None, memory(id), 0).await.unwrap();
+    let (handle, events) = server::start(config, None, memory(id), Applied::NOTHING).await.unwrap();
     Server { id, handle, events }
 }
 
@@ -257,7 +259,7 @@ fn failed_replacement_names_its_cause() {
 }
 
 #[test]
-fn slow_reader_costs_busy_and_not_the_leadership() {
+fn slow_reader_costs_busy_and_a_short_delay_not_the_leadership() {
     run(async {
         let [mut leader, mut second, _third] = start_group(&free_addrs(), &memory).await;
         let ballot = leader.handle.status().consensus.ballot;
@@ -383,7 +385,8 @@ fn two_of_three_founders_serve_and_the_third_catches_up() {
                 request_timeout: TEST_TIMEOUT,
                 ..Config::new(id, ids).with_addresses(ids.into_iter().zip(&addrs))
             };
-            let (handle, events) = server::start(config, None, memory(id), 0).await.unwrap();
+            let (handle, events) =
+                server::start(config, None, memory(id), Applied::NOTHING).await.unwrap();
             Server { id, handle, events }
         };
 
@@ -392,5 +395,125 @@ fn two_of_three_founders_serve_and_the_third_catches_up() {
         leader.handle.propose("a", 1).unwrap();
         leader.committed(b"a", Some(1)).await;
         start(ids[2]).await.committed(b"a", None).await;
+    });
+}
+
+#[test]
+fn leader_whose_program_hangs_hands_over_to_the_node_whose_program_reads() {
+    run(async {
+        let addrs = free_addrs();
+        let ids = [1, 2, 3].map(NodeId);
+        let mut servers = Vec::new();
+        for id in ids {
+            let config = Config::new(id, ids).with_addresses(ids.into_iter().zip(&addrs));
+            let (handle, events) =
+                server::start(config, None, memory(id), Applied::NOTHING).await.unwrap();
+            servers.push(Server { id, handle, events });
+        }
+        wait_until(&|| servers[0].handle.leader().is_some()).await;
+        let first = servers[0].handle.leader();
+        let position = servers.iter().position(|server| Some(server.id) != first).unwrap();
+        let Server { id, handle, mut events } = servers.remove(position);
+
+        // The other two programs read nothing.
+        let served = async {
+            loop {
+                for server in &servers {
+                    server.handle.propose("unread", 0).unwrap();
+                }
+                handle.propose("mine", 1).unwrap();
+                loop {
+                    match events.recv().await.unwrap().unwrap() {
+                        Event::Committed { client: Some(1), .. } => return,
+                        Event::Failed { .. } => break,
+                        _ => {}
+                    }
+                }
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(TEST_TIMEOUT, served).await.unwrap_or_else(|_| panic!("{id} never leads"));
+    });
+}
+
+#[test]
+fn replacement_waits_until_the_new_nodes_program_has_read_the_log() {
+    run(async {
+        let [old_address, address, _] = free_addrs().map(|addr| addr.to_string());
+        let mut old = start_other(Config::new(NodeId(1), [NodeId(1)]), &old_address).await;
+        for client in 0..100 {
+            old.handle.propose("a", client).unwrap();
+            old.committed(b"a", Some(client)).await;
+        }
+
+        let mut new = start_other(Config::join(NodeId(2)), &address).await;
+        let replace = |time| old.handle.replace(old.id, NodeId(2), &address, time);
+        // On a busy machine, the time may end before the learner has the log.
+        let named = async {
+            let time = Duration::from_millis(500);
+            while !replace(time).await.unwrap_err().to_string().contains("n2 is behind") {}
+        };
+        timeout(TEST_TIMEOUT, named).await.unwrap();
+        assert!(!old.handle.status().consensus.membership.unwrap().is_voter(new.id));
+
+        for _ in 0..100 {
+            new.committed(b"a", None).await;
+        }
+        replace(TEST_TIMEOUT).await.unwrap();
+    });
+}
+
+#[test]
+fn node_starts_again_at_once_after_each_way_of_stopping() {
+    run(async {
+        let dir = TempDir::new().unwrap();
+        let id = NodeId(1);
+        let config = Config::new(id, [id]).with_addresses([(id, free_addrs()[0])]);
+        wal::NodeStorage::init(dir.path(), id, &wal::Config::small()).unwrap();
+        for round in 0..9 {
+            let storage = wal::NodeStorage::open(dir.path(), id, wal::Config::small()).unwrap();
+            let storage = FileStorage::from(storage);
+            let (handle, events) =
+                server::start(config.clone(), None, storage, Applied::NOTHING).await.unwrap();
+            let mut server = Server { id, handle, events };
+            server.handle.propose("in progress", 0).unwrap();
+            match round % 3 {
+                0 => server.stop().await,
+                1 => server.handle.stop(),
+                _ => {}
+            }
+        }
+    });
+}
+
+/// Tells the test of its first write, which then hangs until the test ends.
+struct HangingStorage {
+    is_writing: Arc<AtomicBool>,
+    end: mpsc::Receiver<()>,
+}
+
+impl Storage for HangingStorage {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
+        Ok(Vec::new())
+    }
+
+    fn write(&mut self, _: &[StoredRecord], _: u64) -> io::Result<()> {
+        self.is_writing.store(true, SeqCst);
+        self.end.recv_timeout(TEST_TIMEOUT).map_err(io::Error::other)
+    }
+}
+
+#[test]
+fn dropping_a_node_does_not_wait_for_ever_for_its_storage() {
+    run(async {
+        let id = NodeId(1);
+        let config = Config::new(id, [id]).with_addresses([(id, "127.0.0.1:0")]);
+        let is_writing = Arc::new(AtomicBool::new(false));
+        let (running, end) = mpsc::channel();
+        let storage = HangingStorage { is_writing: is_writing.clone(), end };
+        let node = server::start::<()>(config, None, storage, Applied::NOTHING).await.unwrap();
+        wait_until(&|| is_writing.load(SeqCst)).await;
+        drop(node);
+        assert!(running.send(()).is_ok(), "the drop has waited until the write gave up");
     });
 }

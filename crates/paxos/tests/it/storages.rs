@@ -11,7 +11,8 @@ use std::{
 };
 
 use paxos::{
-    Config, Error, FileStorage, Node, NodeId, SnapshotChunk, SnapshotFile, Storage, StoredRecord,
+    Applied, Config, Error, FileStorage, GroupIdentity, Node, NodeId, SnapshotChunk, SnapshotFile,
+    Storage, StoredRecord,
 };
 use protocol::{Log, Lsn};
 use tempfile::TempDir;
@@ -65,7 +66,9 @@ fn missing_directory_is_initialized_and_locked() {
 fn idle_node_stops_when_its_directory_is_moved() {
     let (_dir, path) = temporary_path();
     let storage = open(&path);
-    let mut node = Node::<_, ()>::open(Config::new(NodeId(1), [NodeId(1)]), storage, 0).unwrap();
+    let mut node =
+        Node::<_, ()>::open(Config::new(NodeId(1), [NodeId(1)]), storage, Applied::NOTHING)
+            .unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     let error = loop {
         assert!(Instant::now() < deadline, "the node still runs");
@@ -108,12 +111,19 @@ fn write_fails_unless_its_last_record_is_durable() {
     assert_eq!(error.kind(), ErrorKind::StorageFull);
 }
 
+const GROUP: GroupIdentity = GroupIdentity(0x0102_0304_0506_0708);
+
+fn at(index: u64) -> Applied {
+    Applied { group: GROUP, index }
+}
+
 fn write(snapshots: &mut SnapshotFile, index: u64, state: &str) {
-    snapshots.write(index, |file| file.write_all(state.as_bytes())).unwrap();
+    snapshots.write(at(index), |file| file.write_all(state.as_bytes())).unwrap();
 }
 
 fn latest(snapshots: &SnapshotFile) -> Option<(u64, String)> {
-    let (index, file) = snapshots.read().unwrap()?;
+    let (Applied { group, index }, file) = snapshots.read().unwrap()?;
+    assert_eq!(group, GROUP);
     Some((index, io::read_to_string(file).unwrap()))
 }
 
@@ -136,10 +146,10 @@ fn snapshot_is_replaced_only_by_a_whole_newer_one() {
     let mut snapshots = SnapshotFile::open(&path).unwrap();
     assert_eq!(latest(&snapshots), None);
     write(&mut snapshots, 5, "five");
-    let older = snapshots.write(4, |file| file.write_all(b"four"));
+    let older = snapshots.write(at(4), |file| file.write_all(b"four"));
     assert_eq!(older.unwrap_err().kind(), ErrorKind::InvalidInput);
     let failing =
-        snapshots.write(6, |file| file.write_all(b"si").and(Err(ErrorKind::Other.into())));
+        snapshots.write(at(6), |file| file.write_all(b"si").and(Err(ErrorKind::Other.into())));
     assert!(failing.is_err());
     assert_eq!(latest(&snapshots), Some((5, "five".into())));
     assert_eq!(only_file(&path).metadata().unwrap().permissions().mode() & 0o077, 0);
@@ -159,6 +169,7 @@ fn snapshot_is_assembled_from_consecutive_chunks() {
     let (_dir, path) = temporary_path();
     let mut snapshots = SnapshotFile::open(&path).unwrap();
     let chunk = |index, offset, data: &'static str| SnapshotChunk {
+        group: GROUP,
         index,
         offset,
         data: data.into(),

@@ -81,6 +81,14 @@ fn node_keeps_its_guarantees_under_random_faults() {
     assert_common("a restart without state", |report| report.restarts_without_state > 0);
     assert_common("a snapshot", |report| report.snapshots > 0);
     assert_common("a refused node", |report| report.refused_nodes > 0);
+    assert_common("a program that hangs", |report| report.hangs > 0);
+    assert_common("a leader that hangs", |report| report.hung_leaders > 0);
+
+    let assert_rare = |situation, occurs: Occurs| assert_share(&reports, 5, situation, occurs);
+    assert_rare("a slow load", |report| report.slow_loads > 0);
+    assert_rare("a refused snapshot", |report| report.refused_snapshots > 0);
+    assert_rare("a deferred compaction", |report| report.deferred_compactions > 0);
+    assert_rare("an exceeded hold", |report| report.exceeded_holds > 0);
 }
 
 #[test]

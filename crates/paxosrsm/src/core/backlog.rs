@@ -11,8 +11,11 @@
 //!
 //! A slice can end in the middle of an entry. That state belongs to no index, so queries, snapshots and
 //! checksums wait for the end of the entry.
+//!
+//! While both entries and queries wait, each kind gets half of the time. Otherwise 300 readers whose
+//! queries take 10 ms would delay each write by 3 s.
 
-use std::{collections::VecDeque, fmt, time::Duration, vec};
+use std::{collections::VecDeque, fmt, mem, time::Duration, vec};
 
 use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
@@ -21,6 +24,7 @@ use super::Replica;
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     message::ClientReply,
+    scheduler::Pending,
 };
 
 /// How long the state machine runs without a pause. The last call of a slice may exceed it.
@@ -29,9 +33,10 @@ const TIME_SLICE: Duration = Duration::from_millis(20);
 pub(super) const MAX_RESULT_BYTES: usize = 4 << 20;
 /// The pause after a slice, in which the driver sends and receives messages.
 const PAUSE: Duration = Duration::from_millis(1);
-/// While an entry or a query has waited for longer than this, the leader answers new requests with `Busy`.
-/// Otherwise it would fall ever further behind, with work whose clients have long given up.
-const MAX_DELAY: Duration = Duration::from_secs(2);
+/// While an entry or a query has waited for longer than this, the leader answers new queries with `Busy`.
+/// Such an entry also stops new commands. Otherwise the leader would fall ever further behind, with
+/// work whose clients have long given up.
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(2);
 /// A backlog of more bytes is applied without pauses. A follower cannot refuse entries, but it handles
 /// no messages while it applies them, which slows down a faster leader. The log that a restart applies
 /// again is usually smaller than this limit.
@@ -68,6 +73,8 @@ pub(super) struct Entry {
 pub(super) struct Backlog {
     pub(super) entries: VecDeque<Entry>,
     pub(super) bytes: usize,
+    /// The number of commands in `entries` that are not applied.
+    pub(super) commands: usize,
     /// The end of the entries that were known to be committed at the start.
     recovered: Slot,
     /// Without a stopwatch, a slice ends only at [`MAX_RESULT_BYTES`].
@@ -75,10 +82,25 @@ pub(super) struct Backlog {
     /// The time of the step that began the current slice. The driver passes one `now` to a whole batch
     /// of inputs, so these steps share a slice.
     slice_start: Option<Time>,
+    /// The time that the current slice had used after its latest call.
+    slice_used: Duration,
+    times: Times,
     /// The size of the replies of all steps at the time `latest_step`.
     pub(super) result_bytes: usize,
     latest_step: Time,
     pub(super) paused_until: Option<Time>,
+}
+
+/// The time that the state machine has taken since the start.
+#[derive(Debug, Default)]
+struct Times {
+    /// The time in `apply`, and the number of those calls.
+    apply: Duration,
+    apply_calls: u64,
+    /// The value of `apply` at the end of the latest entry.
+    apply_before_entry: Duration,
+    /// The time in queries while entries were waiting, plus the share that queries have left unused.
+    query: Duration,
 }
 
 impl Backlog {
@@ -97,6 +119,24 @@ impl Backlog {
     /// Returns whether the state has some commands of an entry, but not all.
     pub(super) fn is_within_entry(&self) -> bool {
         self.entries.front().is_some_and(|entry| entry.next_command > 0)
+    }
+
+    /// Returns whether a query may run before the waiting entries.
+    pub(super) fn is_turn_of_queries(&self) -> bool {
+        self.entries.is_empty() || self.times.query <= self.times.apply + TIME_SLICE
+    }
+
+    /// Returns whether the waiting commands will take more than [`MAX_DELAY`], at the average speed so
+    /// far. This shows at once that a new replica, which gets the whole log in a moment, is behind.
+    pub(super) fn is_long(&self) -> bool {
+        let Times { apply, apply_calls, .. } = self.times;
+        apply.as_nanos() * self.commands as u128 > MAX_DELAY.as_nanos() * u128::from(apply_calls)
+    }
+
+    /// Returns the time in `apply` since the previous call of this method.
+    pub(super) fn take_apply_time(&mut self) -> Duration {
+        let before = mem::replace(&mut self.times.apply_before_entry, self.times.apply);
+        self.times.apply - before
     }
 }
 
@@ -117,6 +157,7 @@ impl<C: Consensus> Replica<C> {
         let bytes = commands.iter().map(|command| command.len() + COMMAND_OVERHEAD_BYTES).sum();
         self.space.proposed_bytes = self.space.proposed_bytes.saturating_sub(bytes);
         self.backlog.bytes += bytes;
+        self.backlog.commands += commands.len();
         self.backlog.entries.push_back(Entry {
             commands,
             responders: responders.into_iter(),
@@ -135,25 +176,42 @@ impl<C: Consensus> Replica<C> {
             let Backlog { paused_until, bytes, .. } = self.backlog;
             let may_apply = paused_until.is_none() || bytes > MAX_BACKLOG_BYTES;
             if let Some(read) = self.take_ready_read() {
-                self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
+                self.query_in_slice(now, read, fx);
             } else if may_apply && !self.backlog.entries.is_empty() {
-                self.in_slice(now, fx, |replica, fx| replica.apply(fx));
+                self.apply_in_slice(now, fx);
             } else {
                 break;
             }
         }
     }
 
-    /// Makes one call of the state machine, and runs the scheduler's actions. Starts a pause if the
-    /// slice is then used up.
-    pub(super) fn in_slice(
+    fn apply_in_slice(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let duration = self.in_slice(now, fx, |replica, fx| replica.apply(fx));
+        let times = &mut self.backlog.times;
+        times.apply += duration;
+        times.apply_calls += 1;
+        // Queries cannot save their share up for longer than this, or a burst of them would stop writes.
+        times.query = times.query.max(times.apply.saturating_sub(MAX_DELAY));
+    }
+
+    pub(super) fn query_in_slice(&mut self, now: Time, read: Pending, fx: &mut Effects<Self>) {
+        let duration = self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
+        if !self.backlog.entries.is_empty() {
+            self.backlog.times.query += duration;
+        }
+    }
+
+    /// Makes one call of the state machine, runs the scheduler's actions, and returns the time that both
+    /// have taken. Starts a pause if the slice is then used up.
+    fn in_slice(
         &mut self,
         now: Time,
         fx: &mut Effects<Self>,
         call: impl FnOnce(&mut Self, &mut Effects<Self>),
-    ) {
+    ) -> Duration {
         if self.backlog.slice_start != Some(now) {
             self.backlog.slice_start = Some(now);
+            self.backlog.slice_used = Duration::ZERO;
             if let Some(stopwatch) = &mut self.backlog.stopwatch {
                 stopwatch.restart();
             }
@@ -169,6 +227,7 @@ impl<C: Consensus> Replica<C> {
         if elapsed >= TIME_SLICE || self.backlog.result_bytes >= MAX_RESULT_BYTES {
             self.backlog.paused_until = Some(now.plus(elapsed + PAUSE));
         }
+        elapsed.saturating_sub(mem::replace(&mut self.backlog.slice_used, elapsed))
     }
 
     /// Answers the retry of an applied command. A retry has no queue in which it could wait for the next
@@ -195,7 +254,7 @@ impl<C: Consensus> Replica<C> {
         })
     }
 
-    /// Returns whether a new request would wait too long, behind entries or queries.
+    /// Returns whether a new query would wait too long, behind entries or queries.
     pub(super) fn is_overloaded(&self, now: Time) -> bool {
         let first_read = self.read_queue.first_arrival();
         self.is_behind(now)
@@ -205,6 +264,7 @@ impl<C: Consensus> Replica<C> {
     /// Drops the backlog, because a peer's snapshot includes its entries.
     pub(super) fn discard_backlog(&mut self, fx: &mut Effects<Self>) {
         self.backlog.bytes = 0;
+        self.backlog.commands = 0;
         for responder in self.backlog.entries.drain(..).flat_map(|entry| entry.responders) {
             fx.reply_immediately(responder, RequestError::OutcomeUnknown);
         }

@@ -185,7 +185,7 @@ impl<C: Consensus> Replica<C> {
     ) {
         if upto <= self.delivered {
             self.downloader.finish();
-            self.snapshots.on_durable(upto, size);
+            self.snapshots.on_downloaded(upto, size);
             self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
             return;
         }
@@ -203,7 +203,7 @@ impl<C: Consensus> Replica<C> {
         let restored = (state.0)().expect("a restored state is reported once");
         let upto = restored.applied;
         self.downloader.finish();
-        self.snapshots.on_durable(upto, restored.size);
+        self.snapshots.on_downloaded(upto, restored.size);
 
         self.application.set_machine(restored.machine);
         self.delivered = upto;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
 
-use super::Replica;
+use super::{Replica, backlog::MAX_DELAY};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     scheduler::Pending,
@@ -64,7 +64,7 @@ impl<C: Consensus> Replica<C> {
         // A read does not overtake the queued reads with the same or a lower index.
         let position = self.read_queue.waiting.partition_point(|queued| queued.index <= index);
         if position == 0 && self.can_read(index) {
-            self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
+            self.query_in_slice(now, read, fx);
             return;
         }
 
@@ -77,6 +77,14 @@ impl<C: Consensus> Replica<C> {
         }
         queue.waiting_bytes += read.bytes.len();
         queue.waiting.insert(position, QueuedRead { index, arrived_at: now, read });
+    }
+
+    /// Returns whether a query has all its entries, and has waited for more than [`MAX_DELAY`].
+    pub(super) fn has_overdue_query(&self, now: Time) -> bool {
+        let first = self.read_queue.waiting.front();
+        first.is_some_and(|read| {
+            read.index <= self.applied && now.since(read.arrived_at) > MAX_DELAY
+        })
     }
 
     /// Removes the first queued read, if it can be evaluated now.
@@ -95,6 +103,7 @@ impl<C: Consensus> Replica<C> {
         self.applied >= index
             && !self.backlog.is_within_entry()
             && self.backlog.paused_until.is_none()
+            && self.backlog.is_turn_of_queries()
     }
 
     /// Evaluates a query on the current state. The reply is among the actions that the caller must run.

@@ -2,23 +2,25 @@
 //!
 //! A snapshot writes the whole state, so a larger state gets snapshots less often. By default, a
 //! replica with peers starts a snapshot after about 64 MiB of commands if its state is small, and after
-//! about 256 MiB if its state has 1 GiB. The snapshot worker writes the file while the replica goes on.
+//! about 256 MiB if its state has 1 GiB. A slow `apply` counts by its time instead, because a restart
+//! applies the log again. The snapshot worker writes the file while the replica goes on.
 //!
 //! The log is truncated only after the snapshot that replaces it is durable, or a crash would lose
 //! both. A peer that downloads a snapshot needs the entries after it, so that peer *holds* the log: the
-//! truncation waits. The replica also keeps one older snapshot, in case the latest is damaged or a peer
-//! is still downloading the older one.
+//! truncation waits until the peer has caught up, or a new download has become cheaper than the log. The
+//! replica also keeps one older snapshot, in case the latest is damaged or a peer is still downloading
+//! the older one.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use paxos::snapshot::Retention;
-use protocol::{Effects, Responder, Time};
+use protocol::{Effects, NodeId, Responder, Time};
 
 use super::Replica;
 use crate::{
-    consensus::{Consensus, RequestError, Slot},
-    message::{Output, SnapshotFileChunk, SnapshotReply},
+    consensus::{Consensus, Level, RequestError, Slot},
+    message::{Output, Request, SnapshotFileChunk, SnapshotReply},
     snapshot::{self, ChunkRequest, Digest, Job, JobResult, LoadedChunk},
 };
 
@@ -29,7 +31,12 @@ const MAX_DIGEST_REQUESTS: usize = 64;
 /// Between snapshots, the log may grow as large as the state. Because the log stays in memory, it
 /// is also limited to this size or a quarter of the state, whichever is larger.
 const LARGE_LOG_BYTES: u64 = 128 << 20;
-/// The time that a peer gets to install a snapshot while this node is short of memory. It gets a further
+/// The bytes of commands that a second in `apply` counts as. By default, a restart then applies the log
+/// for about half a minute.
+const BYTES_PER_APPLY_SECOND: f64 = (2 << 20) as f64;
+/// The time between two questions to a peer that holds the log.
+const ASK_INTERVAL: Duration = Duration::from_millis(250);
+/// The time that a peer gets to install a snapshot while this node is short of space. It gets a further
 /// second for each [`INSTALLED_BYTES_PER_SECOND`] of the state's memory.
 const MIN_INSTALL_TIME: Duration = Duration::from_secs(2);
 const INSTALLED_BYTES_PER_SECOND: u64 = 64 << 20;
@@ -75,10 +82,18 @@ pub(super) struct SnapshotState {
     /// The index of the snapshot that a peer has asked for last, and when.
     served: Slot,
     served_at: Time,
+    /// The snapshot to which the consensus core refers its peers. The log begins after older ones.
+    offered: Slot,
+    /// The latest snapshot whose hold has reached its bound.
+    overdue: Option<Slot>,
     retention: Retention,
+    /// The time at which to ask the peers that hold the log for their status.
+    ask_at: Time,
     /// Bytes applied since the start, and their number at the latest compaction.
     log_bytes: u64,
     compacted_bytes: u64,
+    /// The value of `log_bytes` at the first snapshot whose compaction still waits.
+    deferred_at: Option<u64>,
     /// The requests that wait for a hash of the state, and whether the worker is computing it.
     digest_requests: Vec<Responder>,
     is_hashing: bool,
@@ -100,19 +115,31 @@ impl SnapshotState {
     /// Returns the older snapshot to keep beside a new one. It is the one that a peer downloads, or else
     /// the newest that is not known to be damaged.
     pub(super) fn choose_previous(&mut self) -> Slot {
-        let is_needed = self.served == self.previous && self.retention.deadline().is_some();
+        // A node without peers keeps its log back to this snapshot, so a peer that starts over again and
+        // again must not keep the snapshot for ever.
+        let is_needed = self.served == self.previous
+            && self.retention.is_held()
+            && self.overdue != Some(self.previous);
         self.next_previous =
             if is_needed || self.is_damaged { self.previous } else { self.durable };
         self.next_previous
     }
 
-    pub(super) fn on_durable(&mut self, upto: Slot, size: u64) {
+    fn on_durable(&mut self, upto: Slot, size: u64) {
         self.previous = self.next_previous;
         self.durable = upto;
         self.size = size;
         self.is_damaged = false;
         self.paused_until = None;
         self.next_pause = Duration::ZERO;
+    }
+
+    /// Notes that a downloaded snapshot replaces the log, which no peer can hold any longer.
+    pub(super) fn on_downloaded(&mut self, upto: Slot, size: u64) {
+        self.on_durable(upto, size);
+        self.offered = upto;
+        self.retention = Retention::default();
+        self.deferred_at = None;
     }
 
     /// Starts a pause, because each attempt may write the whole state and logs an error.
@@ -122,25 +149,27 @@ impl SnapshotState {
         self.next_pause = (2 * self.next_pause).clamp(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
     }
 
-    /// Returns about how many bytes of log are kept for a peer that downloads.
-    pub(super) fn held_bytes(&self) -> u64 {
-        if self.retention.deadline().is_some() { self.log_bytes - self.compacted_bytes } else { 0 }
+    pub(super) fn ask_deadline(&self) -> Option<Time> {
+        self.retention.is_held().then_some(self.ask_at)
     }
 
-    pub(super) fn deadline(&self) -> Option<Time> {
-        [self.retention.deadline(), self.paused_until].into_iter().flatten().min()
+    /// Returns about how many bytes of log are kept for a peer that downloads.
+    pub(super) fn held_bytes(&self) -> u64 {
+        if self.retention.is_held() { self.log_bytes - self.compacted_bytes } else { 0 }
     }
 }
 
 impl<C: Consensus> Replica<C> {
-    /// Accounts for `bytes` of applied commands, and starts a snapshot if the threshold is reached.
-    pub(super) fn maybe_snapshot(&mut self, bytes: u64, fx: &mut Effects<Self>) {
+    /// Accounts for `bytes` of commands that took `time` to apply, and starts a snapshot if the threshold
+    /// is reached.
+    pub(super) fn maybe_snapshot(&mut self, bytes: u64, time: Duration, fx: &mut Effects<Self>) {
         let freed = self.application.take_freed_bytes();
         self.space.on_applied(bytes, freed);
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
         self.snapshots.log_bytes += bytes;
-        self.snapshots.changed_bytes += bytes + freed;
+        let time_bytes = (time.as_secs_f64() * BYTES_PER_APPLY_SECOND) as u64;
+        self.snapshots.changed_bytes += bytes.max(time_bytes) + freed;
 
         if self.snapshots.changed_bytes >= self.snapshot_threshold() {
             // End any pause after a failure, so that the log grows by at most one threshold between two
@@ -247,19 +276,30 @@ impl<C: Consensus> Replica<C> {
         self.snapshots.on_durable(upto, size.saturating_sub(freed));
         if freed > 0 || self.has_unsaved_entries() {
             // Check again now: the group may get no further command.
-            self.maybe_snapshot(0, fx);
+            self.maybe_snapshot(0, Duration::ZERO, fx);
         }
 
-        self.snapshots.retention.on_snapshot(self.snapshots.log_bytes);
+        // Any hold defers the whole compaction, so the bounds of all holds count from the same point.
+        // Otherwise a peer that starts over with each new snapshot would keep the log for ever.
+        let deferred_at = *self.snapshots.deferred_at.get_or_insert(self.snapshots.log_bytes);
+        self.snapshots.retention.on_snapshot(upto, deferred_at);
+        let exceeded = self.snapshots.retention.take_exceeded(self.snapshots.log_bytes);
+        if let Some(peer) = exceeded {
+            self.snapshots.overdue = Some(self.snapshots.served);
+            let text = format!(
+                "no longer keeps its log for {peer}, which has not caught up in time: unless {peer} is \
+                 down, raise `snapshot_bytes` or write less"
+            );
+            self.notice(now, Level::WARN, text, fx);
+        }
+
         // Stop keeping the log for a peer if its snapshot is gone, or if the disk is full. A lack of
         // memory does not end the hold, and writes wait instead: the peer would need another download,
         // and the log that is held for that download would fill the memory again.
-        let is_disk_full = self.space.is_full() && self.space.is_disk_full;
-        if self.snapshots.served < self.snapshots.previous || is_disk_full {
-            self.snapshots.retention.release();
-        }
-
-        self.compact_if_due(now, fx);
+        // All peers download the same snapshot, so the first hold that is exceeded ends them all.
+        let ends_all = exceeded.is_some() || self.space.is_disk_exhausted();
+        let previous = self.snapshots.previous;
+        self.release_holds(|_, snapshot| ends_all || snapshot < previous, now, fx);
     }
 
     /// Plans the next attempt after a snapshot could not be written.
@@ -274,32 +314,68 @@ impl<C: Consensus> Replica<C> {
         }
     }
 
-    /// Truncates the log after a new snapshot, unless a downloading peer still needs it.
-    pub(super) fn compact_if_due(&mut self, now: Time, fx: &mut Effects<Self>) {
-        if !self.snapshots.retention.take_compaction(now) {
-            return;
+    /// Asks the peers that hold the log how far they have come, if it is time to.
+    pub(super) fn ask_holders(&mut self, now: Time, fx: &mut Effects<Self>) {
+        if self.snapshots.ask_deadline().is_some_and(|deadline| deadline <= now) {
+            self.snapshots.ask_at = now.plus(ASK_INTERVAL);
+            for peer in self.snapshots.retention.holders() {
+                fx.send(peer, Request::Status);
+            }
         }
-
-        self.snapshots.compacted_bytes = self.snapshots.log_bytes;
-        // If its latest snapshot is damaged, a node without peers must recover from the previous
-        // snapshot and the log since then.
-        let upto = if self.has_peers() { self.snapshots.durable } else { self.snapshots.previous };
-        self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
     }
 
-    /// Stops keeping the log for a peer that has probably caught up. Called while memory is short,
-    /// because a hold otherwise lasts much longer.
-    pub(super) fn release_idle_hold(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let seconds = self.application.memory_bytes() / INSTALLED_BYTES_PER_SECOND;
-        if now.since(self.snapshots.served_at) > MIN_INSTALL_TIME + Duration::from_secs(seconds) {
-            self.snapshots.retention.release();
+    /// Ends the hold of a peer whose status shows that it has caught up.
+    pub(super) fn on_peer_applied(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        applied: Slot,
+        fx: &mut Effects<Self>,
+    ) {
+        if self.snapshots.retention.on_progress(peer, applied, self.applied) {
             self.compact_if_due(now, fx);
         }
     }
 
+    /// Ends the holds for which `is_ended` is true, given the peer and its snapshot.
+    pub(super) fn release_holds(
+        &mut self,
+        is_ended: impl Fn(NodeId, Slot) -> bool,
+        now: Time,
+        fx: &mut Effects<Self>,
+    ) {
+        self.snapshots.retention.release(is_ended);
+        self.compact_if_due(now, fx);
+    }
+
+    /// Truncates the log after a new snapshot, unless a downloading peer still needs it.
+    fn compact_if_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let retention = &mut self.snapshots.retention;
+        if retention.is_held() || retention.take_compaction().is_none() {
+            return;
+        }
+
+        self.snapshots.compacted_bytes = self.snapshots.log_bytes;
+        self.snapshots.deferred_at = None;
+        // If its latest snapshot is damaged, a node without peers must recover from the previous
+        // snapshot and the log since then.
+        let upto = if self.has_peers() { self.snapshots.durable } else { self.snapshots.previous };
+        self.snapshots.offered = upto;
+        self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
+    }
+
+    /// Stops keeping the log for a peer that has probably died. Called while memory or disk is short:
+    /// writes are then refused, so the log would never reach the bound of the hold.
+    pub(super) fn release_idle_hold(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let seconds = self.application.memory_bytes() / INSTALLED_BYTES_PER_SECOND;
+        if now.since(self.snapshots.served_at) > MIN_INSTALL_TIME + Duration::from_secs(seconds) {
+            self.release_holds(|_, _| true, now, fx);
+        }
+    }
+
     /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.
-    pub(super) fn on_snapshot_damaged(&mut self, upto: Slot, fx: &mut Effects<Self>) {
-        self.snapshots.retention.release();
+    pub(super) fn on_snapshot_damaged(&mut self, now: Time, upto: Slot, fx: &mut Effects<Self>) {
+        self.release_holds(|_, snapshot| snapshot == upto, now, fx);
         if upto == self.snapshots.durable && upto > Slot(0) {
             self.snapshots.is_damaged = true;
             self.start_snapshot(fx);
@@ -313,10 +389,10 @@ impl<C: Consensus> Replica<C> {
         request: ChunkRequest,
         fx: &mut Effects<Self>,
     ) {
-        let SnapshotState { durable, previous, is_damaged, .. } = self.snapshots;
+        let SnapshotState { durable, previous, offered, is_damaged, .. } = self.snapshots;
         let upto = request.tag;
         let is_available = if upto == durable { !is_damaged } else { upto == previous };
-        if !is_available {
+        if !is_available || upto < offered {
             // If the replacement of a damaged snapshot has failed, try again.
             if upto == durable {
                 self.start_snapshot(fx);
@@ -348,16 +424,20 @@ impl<C: Consensus> Replica<C> {
         };
         let ChunkRequest { tag, offset } = request;
         let Some(LoadedChunk { total, bytes }) = chunk.filter(|chunk| chunk.total > 0) else {
-            self.on_snapshot_damaged(tag, fx);
+            self.on_snapshot_damaged(now, tag, fx);
             fx.reply_immediately(responder, unavailable(request));
             return;
         };
 
-        // A peer that downloads this snapshot will need the entries after it, so the log is kept.
-        if responder.peer().is_some() {
+        // A peer that downloads this snapshot will need the entries after it, so the log is kept,
+        // unless it was truncated while the worker read the chunk.
+        if let Some(peer) = responder.peer()
+            && tag >= self.snapshots.offered
+        {
             self.snapshots.served = tag;
             self.snapshots.served_at = now;
-            self.snapshots.retention.hold(now, total);
+            // Once the log has grown by the size of the download, a new download is cheaper.
+            self.snapshots.retention.hold(peer, tag, total);
         }
         fx.reply_immediately(responder, SnapshotFileChunk { tag, offset, total, bytes });
     }

@@ -4,6 +4,8 @@ use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
     sync::Arc,
+    thread,
+    time::{Duration, Instant},
 };
 
 use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork, budget::Budget};
@@ -19,6 +21,10 @@ use crate::{
     survivor::{Survivor, SurvivorError, check_others_are_down},
 };
 
+/// The longest wait for a directory that is locked, and the time between two attempts.
+const MAX_LOCK_WAIT: Duration = Duration::from_secs(2);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
 /// A function that creates the consensus engine of a node, given the founders of its group.
 type NewEngine<E> = Box<dyn Fn(NodeId, &[NodeId]) -> E + Send>;
 
@@ -28,6 +34,7 @@ type NewEngine<E> = Box<dyn Fn(NodeId, &[NodeId]) -> E + Send>;
 pub struct Builder<E = MultiPaxos> {
     new_engine: NewEngine<E>,
     is_joining: bool,
+    is_founding_alone: bool,
     dir: Option<PathBuf>,
     storages: Vec<NodeStorage>,
     options: Options,
@@ -63,15 +70,25 @@ impl Builder {
             clock: Some(Arc::new(std::time::SystemTime::now)),
         };
         let new_engine: NewEngine<_> = Box::new(MultiPaxos::new);
-        Self { new_engine, is_joining: false, dir: None, storages: Vec::new(), options }
+        Self {
+            new_engine,
+            is_joining: false,
+            is_founding_alone: false,
+            dir: None,
+            storages: Vec::new(),
+            options,
+        }
     }
 
     /// Reads the directory of this stopped node, after its group has lost its majority for good.
     /// [`Survivor::save`] then makes the node the only member, and it starts as usual.
     ///
     /// **Commands that were acknowledged without this node are lost.** The other members must never run
-    /// again. If several directories are left, save only the one that has [applied](Survivor::applied)
-    /// most. `initial` is as for [`start`](Self::start). The call blocks its thread while it applies the log.
+    /// again. If several directories are left, save only the one that has
+    /// [applied](Survivor::applied) most. `initial` is as for [`start`](Self::start). The call blocks its
+    /// thread while it applies the log.
+    ///
+    /// The call asks the members that this builder lists, and those that the directory knows.
     ///
     /// # Errors
     ///
@@ -88,12 +105,15 @@ impl Builder {
             return Err(OpenError::Config(text).into());
         }
 
-        let (Options { config, network, .. }, mut groups) = self.finish().await?;
+        let (Options { config, members, network, .. }, mut groups) = self.finish().await?;
         let (_, storage) = groups.remove(0);
         let cluster = storage.cluster.id();
         let survivor = Survivor::read(config.me, storage, Sessions::new(initial))?;
 
-        let others = survivor.others().map(|(node, addr)| (node, addr.into())).collect();
+        // The directory knows no member that was added after this node had stopped.
+        let known = survivor.others().map(|(node, addr)| (node, addr.into()));
+        let given = members.0.into_iter().filter(|(node, _)| *node != config.me);
+        let others = known.chain(given).collect();
         check_others_are_down(&*network, cluster, &others).await?;
         Ok(survivor)
     }
@@ -103,7 +123,7 @@ impl<E> Builder<E> {
     /// Keeps the log and the snapshots in `dir`, which is created if necessary. Each node needs its own.
     ///
     /// A group refuses a member that returns with an empty directory, because it has forgotten its votes.
-    /// But a node whose members list only itself asks no group, and founds a new one.
+    /// A node whose members list only itself has nobody to ask, and needs [`found_alone`](Self::found_alone).
     pub fn data(self, dir: impl Into<PathBuf>) -> Self {
         Self { dir: Some(dir.into()), ..self }
     }
@@ -118,6 +138,15 @@ impl<E> Builder<E> {
     /// of founding one. Has no effect once the node is a member. Default: false.
     pub fn join(self, is_joining: bool) -> Self {
         Self { is_joining, ..self }
+    }
+
+    /// Sets whether this is the first start of a node whose members list only itself. Default: false.
+    ///
+    /// Such a node cannot tell an empty [directory](Self::data) from a lost one. So it founds a group only
+    /// with this option, and refuses the option once its directory is in use. Pass it from a flag or a
+    /// command that an operator gives once.
+    pub fn found_alone(self, is_founding_alone: bool) -> Self {
+        Self { is_founding_alone, ..self }
     }
 
     /// Listens on `addr`, such as `0.0.0.0:7001`. Default: the node's own address among the members.
@@ -197,8 +226,15 @@ impl<E> Builder<E> {
         self,
         new_engine: impl Fn(NodeId, &[NodeId]) -> F + Send + 'static,
     ) -> Builder<F> {
-        let Self { is_joining, dir, storages, options, .. } = self;
-        Builder { new_engine: Box::new(new_engine), is_joining, dir, storages, options }
+        let Self { is_joining, is_founding_alone, dir, storages, options, .. } = self;
+        Builder {
+            new_engine: Box::new(new_engine),
+            is_joining,
+            is_founding_alone,
+            dir,
+            storages,
+            options,
+        }
     }
 
     /// Names the RPC service between the replicas. All nodes of a group need the same name.
@@ -230,7 +266,12 @@ impl<E> Builder<E> {
         self.check().map_err(OpenError::Config)?;
         let me = self.me();
         if let Some(dir) = self.dir.take() {
-            let opened = tokio::task::spawn_blocking(move || open_dir(&dir, me)).await;
+            let expected = match self.members().0.len() {
+                1 if self.is_founding_alone => Expected::Empty,
+                1 => Expected::Used,
+                _ => Expected::Any,
+            };
+            let opened = tokio::task::spawn_blocking(move || open_dir(&dir, me, expected)).await;
             self.storages.push(opened.expect("opening a directory does not panic")?);
         }
 
@@ -249,6 +290,11 @@ impl<E> Builder<E> {
         if self.is_joining && members.len() == 1 {
             return Err("there is no group to join: list its members too".to_owned());
         }
+        if self.is_founding_alone && members.len() > 1 {
+            return Err(
+                "`found_alone` is for a node that lists only itself: turn it off".to_owned()
+            );
+        }
 
         // A node has either a directory, or one storage for each group.
         let groups: BTreeSet<_> = self.storages.iter().map(|storage| storage.group).collect();
@@ -261,12 +307,52 @@ impl<E> Builder<E> {
     }
 }
 
+/// What a node's directory must be like.
+#[derive(Clone, Copy)]
+enum Expected {
+    Empty,
+    Used,
+    /// The other members refuse the node if it has lost its directory.
+    Any,
+}
+
 /// Opens the log and the snapshots in `dir`, and initializes a directory that is new.
-fn open_dir(dir: &Path, me: NodeId) -> Result<NodeStorage, OpenError> {
-    let disk = RealDisk::create(dir)?;
+fn open_dir(dir: &Path, me: NodeId, expected: Expected) -> Result<NodeStorage, OpenError> {
+    let disk = lock_dir(dir)?;
     let config = wal::Config::default();
-    if let Err(OpenError::Empty { .. }) = DiskIdentity::peek(&disk) {
+    let is_empty = matches!(DiskIdentity::peek(&disk), Err(OpenError::Empty { .. }));
+
+    let dir = dir.display();
+    match expected {
+        Expected::Used if is_empty => {
+            return Err(OpenError::Config(format!(
+                "{dir} is empty, and this node lists no other member: to found a new group, start it \
+                 once with `found_alone`; if it had a group, use its original directory or replace it"
+            )));
+        }
+        Expected::Empty if !is_empty => {
+            return Err(OpenError::Config(format!(
+                "{dir} was used before: start the node without `found_alone`"
+            )));
+        }
+        _ => {}
+    }
+
+    if is_empty {
         wal::init(&disk, wal::random_disk_id(), me, &config)?;
     }
     NodeStorage::open_on(Arc::new(disk), me, config)
+}
+
+/// Creates and locks `dir`. A server that was just dropped may still hold the lock, so this waits briefly.
+fn lock_dir(dir: &Path) -> Result<RealDisk, OpenError> {
+    let start = Instant::now();
+    loop {
+        match RealDisk::create(dir) {
+            Err(OpenError::Locked { .. }) if start.elapsed() < MAX_LOCK_WAIT => {
+                thread::sleep(LOCK_RETRY_INTERVAL);
+            }
+            result => return result,
+        }
+    }
 }

@@ -99,15 +99,21 @@ impl AddressBook {
     }
 
     /// Explains a refusal with the address of the node that it came from.
-    pub(super) fn explain(&self, refusal: Refusal) -> IdentityError {
-        match refusal {
+    pub(super) fn explain(&self, refusal: Refusal) -> io::Error {
+        io::Error::other(match refusal {
             Refusal::Replaced(by) => IdentityError::Replaced(self.addr(by)),
             Refusal::ReplacedWhileFounding(by) => {
                 IdentityError::ReplacedWhileFounding(self.addr(by))
             }
             Refusal::Foreign(by) => IdentityError::Foreign(self.addr(by)),
             Refusal::IdUsed => IdentityError::IdUsed,
-        }
+            Refusal::OtherOrigin => {
+                return io::Error::other(
+                    "this node's origin is not its group's: start it with the initial state and the \
+                     origin that the founders had",
+                );
+            }
+        })
     }
 
     /// Says why the founding waits for `node`.

@@ -19,7 +19,8 @@ use crate::{
 
 /// A running replica of the service `S`. Its tasks run on the tokio runtime that has started it.
 ///
-/// Dropping it is a [`crash`](Self::crash) that does not wait until the directory and the address are free.
+/// Dropping it is a [`crash`](Self::crash) that does not wait. The next [start](Builder::start) waits briefly
+/// for the address, and for the directory in [`data`](Builder::data).
 #[must_use = "dropping a server stops it"]
 pub struct Server<S, E: ConsensusEngine = MultiPaxos> {
     node: ReplicaNode<E>,
@@ -128,7 +129,9 @@ impl<S: Service, E: ConsensusEngine> Server<S, E> {
     /// # Errors
     ///
     /// If the disk fails, if the group refuses the directory as empty or as an older copy, or if this
-    /// program cannot decode a committed command or a peer's snapshot.
+    /// program cannot decode a committed command or a peer's snapshot. Also if the group was
+    /// [recovered](Builder::recover) without this node: the error then holds a
+    /// [`LeftBehind`](crate::consensus::LeftBehind).
     pub async fn wait(&mut self) -> io::Result<()> {
         self.node.wait().await.map_err(add_next_step)
     }

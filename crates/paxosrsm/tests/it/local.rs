@@ -1,15 +1,19 @@
 //! A program uses the replica in its own process.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use paxosrsm::{Client, NodeAddrs, NodeId, ReadError, Server, Subscription, SubscriptionError};
+use net::Network;
+use paxosrsm::{
+    Client, NodeId, ReadError, Server, Service, Subscription, SubscriptionError, server::OpenError,
+};
+use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Mutex,
     time::{sleep, timeout},
 };
 
-use super::service::{Group, Tally, leader};
+use super::service::{Group, Tally, leader, members};
 
 /// The limit for each wait, in virtual time.
 const WAIT: Duration = Duration::from_secs(60);
@@ -127,17 +131,77 @@ async fn subscriber_learns_of_a_snapshot_and_can_go_on_after_it() {
     assert_eq!(next(&mut subscription).await, Ok((7, 1501)));
 }
 
+/// Starts the only node of a group in `dir`.
+async fn start_alone(
+    network: &Arc<dyn Network>,
+    dir: &Path,
+    is_first_start: bool,
+) -> Result<Server<Tally>, OpenError> {
+    let builder = Server::builder(NodeId(1), members([1])).network(network.clone());
+    builder.data(dir).found_alone(is_first_start).start(Tally::default()).await
+}
+
 #[tokio::test]
-async fn crashed_server_restarts_at_once_in_its_directory_and_at_its_address() {
+async fn crashed_or_dropped_server_restarts_at_once_in_its_directory_and_at_its_address() {
     let dir = tempfile::tempdir().unwrap();
     let network = Group::new().network;
     let mut handles = Vec::new();
-    for total in 1..=5 {
-        let builder = Server::builder(NodeId(1), NodeAddrs([(NodeId(1), "n1".into())].into()));
-        let builder = builder.network(network.clone()).data(dir.path());
-        let server = builder.start(Tally::default()).await.unwrap();
+    for total in 1..=6 {
+        let server = start_alone(&network, dir.path(), total == 1).await.unwrap();
         assert_eq!(server.client().submit(0).await, Ok(total));
         handles.push((server.local(), server.client()));
-        server.crash().await.unwrap();
+        if total % 2 == 0 {
+            server.crash().await.unwrap();
+        }
     }
+}
+
+#[tokio::test]
+async fn only_node_founds_a_group_exactly_when_it_is_told_to() {
+    let dir = tempfile::tempdir().unwrap();
+    let network = Group::new().network;
+    let start = async |is_first_start| start_alone(&network, dir.path(), is_first_start).await;
+    let error = start(false).await.err().unwrap().to_string();
+    assert!(error.contains("once with `found_alone`"), "{error}");
+
+    start(true).await.unwrap().shutdown().await.unwrap();
+    let error = start(true).await.err().unwrap().to_string();
+    assert!(error.contains("without `found_alone`"), "{error}");
+}
+
+/// Counts its commands. Its queries may be stale.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Count(u32);
+
+impl Service for Count {
+    type Command = String;
+    type Response = ();
+    type Query = ();
+    type QueryResult = u32;
+
+    fn apply(&mut self, _: String) {
+        self.0 += 1;
+    }
+
+    fn query(&self, (): ()) -> u32 {
+        self.0
+    }
+
+    fn allows_stale_read((): &()) -> bool {
+        true
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_has_not_joined_answers_no_stale_query_of_a_client() {
+    let mut group = Group::new();
+    let _servers = group.start_all::<Count>().await;
+    group.client::<Count>().submit(String::new()).await.unwrap();
+    let _joining = group.start::<Count>(4).await;
+    sleep(Duration::from_secs(1)).await;
+
+    let client =
+        |ids: &[u16]| Client::<Count>::with_network(group.network.clone(), members(ids.to_vec()));
+    assert!(client(&[4]).query(()).await.is_err());
+    assert_eq!(client(&[3, 4]).query(()).await, Ok(1));
 }

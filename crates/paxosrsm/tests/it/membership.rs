@@ -160,7 +160,8 @@ async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands(
     group.builder(1).recover(Tally::default()).await.unwrap().save().unwrap();
     let survivor = group.start::<Tally>(1).await;
     let mut returned = group.start::<Tally>(2).await;
-    timeout(Duration::from_secs(60), returned.wait()).await.unwrap().unwrap();
+    let error = timeout(Duration::from_secs(60), returned.wait()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("recovered without this node"), "{error}");
     drop(returned);
     assert_eq!(survivor.local().query(()).await, Ok(0));
 
@@ -168,4 +169,33 @@ async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands(
     assert_eq!(kept.unwrap().service().query(()), 1);
     let error = group.builder(2).start(Tally::default()).await.err().unwrap().to_string();
     assert!(error.contains("unless the group was recovered"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_asks_the_given_members_that_its_directory_does_not_know() {
+    let mut group = Group::new();
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
+    servers[&1].local().query(()).await.unwrap();
+    servers.remove(&1).unwrap().crash().await.unwrap();
+    for (old, new) in [(2, 4), (3, 5)] {
+        servers.insert(new, group.start(new).await);
+        client.replace(NodeId(old), NodeId(new), format!("n{new}")).await.unwrap();
+        servers.remove(&old).unwrap().wait().await.unwrap();
+    }
+
+    let builder = Server::builder(NodeId(1), members([1, 4, 5])).network(group.network.clone());
+    let refused = builder.storage(group.storage(1)).recover(Tally::default()).await;
+    assert!(matches!(refused, Err(SurvivorError::MemberIsUp(NodeId(4 | 5)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_with_another_origin_does_not_join() {
+    let mut group = Group::new();
+    let _servers = group.start_all::<Tally>().await;
+    let engine = |me, founders: &[_]| MultiPaxos::new(me, founders).origin("another database");
+    let mut new = group.builder(4).consensus(engine).start(Tally::default()).await.unwrap();
+    assert!(group.client::<Tally>().add_learner(NodeId(4), "n4").await.is_err());
+    let error = timeout(Duration::from_secs(60), new.wait()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("origin"), "{error}");
 }

@@ -80,6 +80,8 @@ async fn wrong_options_are_named() {
     assert_names(start(builder(1).in_memory().in_memory()).await, "one of `data`");
     assert_names(start(builder(2).in_memory()).await, "add 2=HOST:PORT");
     assert_names(start(builder(1).in_memory().join(true)).await, "no group to join");
+    let of_two = Server::builder(NodeId(1), members([1, 2])).in_memory();
+    assert_names(start(of_two.found_alone(true)).await, "lists only itself");
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,13 +3,13 @@
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use paxosrsm::{Client, NodeId, ReadError, Service};
+use paxosrsm::{Client, MultiPaxos, NodeId, ReadError, Server, Service};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use super::{
     queue::until,
-    service::{Group, leader, statuses},
+    service::{Group, leader, members, statuses},
 };
 
 thread_local! {
@@ -188,4 +188,93 @@ async fn subscription_continues_exactly_where_its_query_has_ended() {
         _ = join_all((0..64).map(write)) => unreachable!("the writers never end"),
         result = timeout(Duration::from_secs(60), follow) => result.unwrap(),
     }
+}
+
+async fn submit_many(client: &Client<Slow>, rounds: usize) {
+    for _ in 0..rounds {
+        join_all((0..64).map(|_| client.submit(Increment::InSession).map(Result::unwrap))).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_readers_at_the_leader_do_not_delay_writes_or_shut_clients_out() {
+    let servers = Group::new().start_all::<Slow>().await;
+    let mut client = servers[&1].client();
+    client.submit(Increment::InSession).await.unwrap();
+    let local = servers[&leader(&client).await.me.0].local();
+
+    let read = async |_| loop {
+        // Some reads time out, because one round of them takes 3 s.
+        _ = local.query(()).await;
+    };
+    let write = async {
+        sleep(Duration::from_secs(5)).await;
+        for _ in 0..50 {
+            let start = Instant::now();
+            client.submit(Increment::InSession).await.unwrap();
+            assert!(start.elapsed() < Duration::from_secs(1), "a write took {:?}", start.elapsed());
+        }
+        client.timeout = Duration::from_secs(60);
+        assert_eq!(client.query(()).await, Ok(51));
+    };
+    tokio::select! {
+        _ = join_all((0..300).map(read)) => unreachable!("the readers never end"),
+        () = write => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_applies_its_log_again_hands_over_when_a_current_node_returns() {
+    let mut group = Group::new();
+    let engine = |me, founders: &[_]| MultiPaxos::new(me, founders).can_lead(false);
+    let _tie_breaker = group.builder(3).consensus(engine).start(Slow(0)).await.unwrap();
+    // Only node 2 takes no snapshots.
+    let current = group.start::<Slow>(1).await;
+    let replaying = group.builder(2).snapshot_bytes(u64::MAX).start(Slow(0)).await.unwrap();
+    let mut client = group.client::<Slow>();
+    client.timeout = Duration::from_secs(600);
+    submit_many(&client, 150).await;
+    current.local().query(()).await.unwrap();
+
+    replaying.crash().await.unwrap();
+    current.crash().await.unwrap();
+    let replaying = group.builder(2).snapshot_bytes(u64::MAX).start(Slow(0)).await.unwrap();
+    let mut leader = replaying.local().leader();
+    let elected = leader.wait_for(|leader| *leader == Some(NodeId(2)));
+    timeout(Duration::from_secs(60), elected).await.unwrap().unwrap();
+
+    let _current = group.start::<Slow>(1).await;
+    let start = Instant::now();
+    client.submit(Increment::InSession).await.unwrap();
+    assert!(start.elapsed() < Duration::from_secs(10), "the write took {:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_waits_until_the_new_node_has_applied_the_log() {
+    let mut group = Group::new();
+    let mut start = async |id| {
+        let builder = Server::builder(NodeId(id), members([1, id])).join(id > 1);
+        let builder = builder.network(group.network.clone()).storage(group.storage(id));
+        builder.snapshot_bytes(u64::MAX).start(Slow(0)).await.unwrap()
+    };
+    let old = start(1).await;
+    let client = old.client();
+    submit_many(&client, 100).await;
+
+    let _new = start(2).await;
+    client.replace(NodeId(1), NodeId(2), "n2").await.unwrap();
+    assert_eq!(client.submit(Increment::InSession).await, Ok(100 * 64 + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_commands_get_a_snapshot_by_their_time() {
+    let builder = Server::builder(NodeId(1), members([1])).network(Group::new().network);
+    let server = builder.in_memory().start(Slow(0)).await.unwrap();
+    let client = server.client();
+
+    // The commands have about 100 kB for each 10 s, of the 64 MiB that a snapshot is due after.
+    submit_many(&client, 130).await;
+    assert_eq!(leader(&client).await.snapshot.0, 0, "28 s of commands need no snapshot");
+    submit_many(&client, 30).await;
+    until("a snapshot", async || (leader(&client).await.snapshot.0 > 0).then_some(())).await;
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxos::{
-    Value,
+    Tuning, Value,
     agreement::Ballot,
     core::{FetchReply, Heartbeat, Paxos, PeerRequest, Watermark},
 };
@@ -13,7 +13,7 @@ use paxosrsm::{
     conformance::CommandRecorder,
     core::{Config, Replica},
     memory::MemoryUse,
-    message::{Output, Reply, Request, SnapshotFileChunk},
+    message::{NodeStatus, Output, Reply, Request, SnapshotFileChunk},
     snapshot::{ChunkRequest, Job, JobResult, LoadedChunk, Restored, RestoredState},
 };
 use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
@@ -310,19 +310,100 @@ fn source_replaces_damaged_snapshot() {
 }
 
 #[test]
-fn log_is_kept_for_downloading_peer() {
+fn log_is_kept_for_any_time_until_the_downloading_peer_has_caught_up() {
     let mut node = Follower::new();
     assert_eq!(node.snapshot_at(10), 10);
+    node.serve_chunk(10);
+    assert_eq!(node.snapshot_at(20), 10);
+    node.wait(600_000);
+    for (applied, floor) in [(0, 10), (19, 10), (20, 20)] {
+        let question = node.0.sent.iter().rfind(|call| matches!(call.request, Request::Status));
+        let SentCall { to: OTHER, call, .. } = *question.unwrap() else {
+            panic!("it asks another")
+        };
+        let mut status = NodeStatus::default();
+        status.replica.applied = Slot(applied);
+        node.reply(OTHER, call, Box::new(status).into());
+        node.wait(300);
+        assert_eq!(node.floor(), floor, "the peer has {applied} entries");
+    }
+}
+
+#[test]
+fn log_is_kept_only_until_a_new_download_is_cheaper() {
+    let mut node = Follower::new();
+    node.snapshot_at(10);
     node.serve_chunk(10);
     assert_eq!(node.snapshot_at(20), 10);
     node.serve_chunk(10);
     assert_eq!(node.snapshot_at(30), 10, "the log has grown by less than the snapshot");
     node.serve_chunk(10);
-    assert_eq!(node.snapshot_at(40), 40, "a new download is now cheaper than the log");
+    assert_eq!(node.snapshot_at(40), 40);
+
+    // A new hold for that snapshot would keep the core referring its peers to a file that is gone.
+    let reply = node.0.call(Some(OTHER), ChunkRequest { tag: Slot(10), offset: 0 }.into());
+    assert!(matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. }))));
+}
+
+#[test]
+fn peer_that_starts_over_with_each_new_snapshot_does_not_extend_its_hold() {
+    let mut node = Follower::new();
+    node.snapshot_at(10);
+    node.serve_chunk(10);
+    assert_eq!(node.snapshot_at(20), 10);
+    node.serve_chunk(20);
+    assert_eq!(node.snapshot_at(30), 10, "the log has grown by less than the snapshot");
+    node.serve_chunk(30);
+    assert_eq!(node.snapshot_at(40), 40);
+
+    // The next download has the whole bound again.
     node.serve_chunk(40);
-    assert_eq!(node.snapshot_at(45), 40);
-    node.wait(300);
-    assert_eq!(node.floor(), 45, "the peer has stopped asking");
+    assert_eq!(node.snapshot_at(50), 40);
+    assert_eq!(node.snapshot_at(60), 40);
+}
+
+#[test]
+fn only_voter_truncates_its_log_although_a_learner_keeps_starting_over() {
+    let config = paxos::Config {
+        tuning: Tuning { trailing_slots: 0, ..Tuning::default() },
+        ..paxos::Config::new(ME, [ME])
+    };
+    let paxos = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config));
+    let options = Config { snapshot_bytes: 100_000, ..Config::new(ME) };
+    let state = Restored::initial(CommandRecorder::default());
+    let mut node = Follower(Driver::new(DurableCore::new(
+        ME,
+        Replica::new(options, paxos.unwrap(), state),
+        Lsn(0),
+    )));
+    node.wait(1000);
+
+    for _ in 0..200 {
+        node.0.submit(None, Request::command(vec![0; COMMAND_BYTES].into()));
+        node.wait(10);
+        if let Some(Job::Save { upto, .. }) = node.take_last_job() {
+            node.report(JobResult::Saved { upto, size: TOTAL });
+        }
+        // The log begins at the snapshot that the learner is offered.
+        if node.floor() > 0 {
+            node.serve_chunk(node.floor());
+        }
+        let kept = node.0.core().applied().0 - node.floor();
+        assert!(kept < 50, "the log has {kept} entries");
+    }
+}
+
+#[test]
+fn log_is_kept_only_briefly_on_a_full_disk() {
+    let mut node = Follower::new();
+    node.snapshot_at(10);
+    node.serve_chunk(10);
+    assert_eq!(node.snapshot_at(20), 10);
+    node.wait(3000);
+    for _ in 0..10 {
+        node.0.call(None, Request::Headroom { disk: 0, memory: None });
+    }
+    assert_eq!(node.floor(), 20);
 }
 
 #[test]

@@ -31,7 +31,8 @@ async fn start(dir: &Path, id: u16, others: &str) -> Node {
     let output = dir.join(format!("{id}.out"));
     let mut command = Command::new(env::current_exe().unwrap());
     command.args([TEST, "--exact", "--nocapture"]).current_dir(dir);
-    command.env(ARGUMENTS, format!("{id}\n{id}\n127.0.0.1:0\n{id}=127.0.0.1:0{others}"));
+    let flag = if others.is_empty() { "\n--found" } else { "" };
+    command.env(ARGUMENTS, format!("{id}\n{id}\n127.0.0.1:0\n{id}=127.0.0.1:0{others}{flag}"));
     command.stdout(File::create(&output).unwrap()).stderr(Stdio::null());
     let _process = Process(command.spawn().unwrap());
     let read = async || fs::read_to_string(&output).ok().filter(|text| text.contains("voter"));

@@ -59,7 +59,11 @@ pub const NEXT_STEPS: &[NextStep] = &[
         general: "An older copy may be in",
         specific: "`synod wal export` may find an older copy in",
     },
-    // paxosrsm
+    // paxos and paxosrsm
+    NextStep {
+        general: "raise `snapshot_bytes` or write less",
+        specific: "write less until it has caught up",
+    },
     NextStep {
         general: "compare the states of the replicas",
         specific: "compare the replicas with `synod status`",

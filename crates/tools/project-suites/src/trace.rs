@@ -152,11 +152,6 @@ impl<S: Subscriber> Layer<S> for Recorder {
         let text = String::new();
         let mut line = Event { time: now(), machine: running_machine(), kind, text, request: None };
         event.record(&mut line);
-
-        // `paxosrsm` logs `group=0` for every group of a project, which contradicts the project's own numbers.
-        if event.metadata().target().starts_with("paxosrsm::") {
-            line.text = line.text.replace(" group=0", "");
-        }
         push(line);
     }
 }

@@ -3,7 +3,7 @@
 use std::{io, process::ExitCode};
 
 use paxos::{
-    Config, Event, Message, Storage, StoredRecord,
+    Applied, Config, Event, Message, Storage, StoredRecord,
     raw_node::{DiskDone, RawNode, Work},
 };
 use protocol::{Gid, Lsn, NodeId, Time};
@@ -65,13 +65,13 @@ pub struct Paxos<C> {
 }
 
 impl<C> Paxos<C> {
-    /// Opens this server's node. `applied` is the index of the last command in the state that the server
-    /// has recovered, or 0 for the empty state. The node delivers all commands after that one again.
+    /// Opens this server's node. `applied` is the last command in the state that the server has recovered,
+    /// or [`Applied::NOTHING`] for the empty state. The node delivers all commands after that one again.
     ///
     /// # Errors
     ///
     /// If the node is already open, or has [compacted](Self::compact) commands after `applied`.
-    pub fn open(host: &Host, applied: u64) -> anyhow::Result<Self> {
+    pub fn open(host: &Host, applied: Applied) -> anyhow::Result<Self> {
         let (log, recovered) = Writer::new(host.storage("paxos", Gid::NONE)?);
         let numbered = (recovered.first_lsn.0..).zip(recovered.records);
         let records = numbered.map(|(number, data)| StoredRecord { number, data }).collect();

@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Result;
-use paxos::{Event, RequestError, SnapshotChunk};
+use paxos::{Applied, Event, RequestError, SnapshotChunk};
 use project::{
     Client, Host, Log, NoReply, NodeId, Operation, Request, Responder, decode, encode,
     replicated_store::{Design, Paxos, SERVERS},
@@ -64,16 +64,16 @@ impl Request for Call {
 /// The replicated state. It depends only on the commands that were applied.
 #[derive(Default, Serialize, Deserialize)]
 struct State {
-    /// The index in the log of the last command that was applied.
-    applied: u64,
+    /// The last command of the log that was applied.
+    applied: Applied,
     values: BTreeMap<String, String>,
     /// The sequence number of the last write of each client.
     last_seq: BTreeMap<NodeId, u64>,
 }
 
 impl State {
-    fn apply(&mut self, index: u64, call: Call) {
-        self.applied = index;
+    fn apply(&mut self, applied: Applied, call: Call) {
+        self.applied = applied;
 
         // A client begins a call only after its previous one is done. So a lower number is a late copy.
         let last_seq = self.last_seq.entry(call.client).or_default();
@@ -129,8 +129,8 @@ impl Server {
 
     async fn on_event(&mut self, event: Event<Waiting>) -> Result<()> {
         match event {
-            Event::Committed { index, command, client } => {
-                self.state.apply(index, decode(&command)?);
+            Event::Committed { group, index, command, client } => {
+                self.state.apply(Applied { group, index }, decode(&command)?);
                 if let Some(waiting) = client {
                     waiting.responder.reply(Reply::Done(None));
                 }
@@ -143,10 +143,10 @@ impl Server {
             }
             Event::CompactionDue => {
                 self.save_snapshot().await;
-                self.paxos.compact(self.state.applied);
+                self.paxos.compact(self.state.applied.index);
             }
             Event::SnapshotRequested { by } => {
-                self.paxos.send_snapshot(by, self.state.applied, encode(&self.state));
+                self.paxos.send_snapshot(by, self.state.applied.index, encode(&self.state));
             }
             Event::SnapshotChunk(chunk) => self.on_chunk(chunk).await?,
             _ => {}

@@ -10,14 +10,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use protocol::{Responder, Time};
+use protocol::Responder;
 
 use super::RawNode;
 use crate::{
     Event, RequestError, Slot, Value,
     config::MAX_BATCH_COMMANDS,
     core::{LocalRequest, Output},
-    snapshot::Retention,
 };
 
 /// The low bits of an index, which hold the command's place in its batch.
@@ -39,9 +38,8 @@ pub(super) struct Delivery {
     outputs: VecDeque<Output>,
     /// The slot below which the program has allowed a compaction, until the log has committed that far.
     compact_below: Option<Slot>,
-    /// The slot below which to compact, as soon as `retention` keeps the log for no peer's download.
-    compactable: Slot,
-    pub(super) retention: Retention,
+    /// The highest such slot that the log has reached. Only a peer's hold keeps earlier slots.
+    pub(super) compactable: Slot,
     /// The value of `applied` at the last `CompactionDue`.
     last_due: u64,
 }
@@ -61,6 +59,11 @@ impl Delivery {
 
     pub(super) fn push(&mut self, output: Output) {
         self.outputs.push_back(output);
+    }
+
+    /// Returns whether the current slot has commands left.
+    pub(super) fn has_commands(&self) -> bool {
+        !self.commands.is_empty()
     }
 
     /// Splits the batch of a decided slot into its commands.
@@ -114,7 +117,8 @@ impl<C> RawNode<C> {
             let client = responder.and_then(|responder| self.take_client(&responder));
             if index > self.delivery.applied {
                 self.delivery.applied = index;
-                return Some(Event::Committed { index, command: bytes, client });
+                let group = self.group().expect("only a member gets commands");
+                return Some(Event::Committed { group, index, command: bytes, client });
             }
             if let Some(client) = client {
                 // The command is part of a snapshot, so its result is not known here.
@@ -124,16 +128,18 @@ impl<C> RawNode<C> {
         None
     }
 
-    /// Passes the program's `compact` on to the core, once the log has caught up with the state and
-    /// no peer's download holds the log.
-    pub(super) fn submit_compaction(&mut self, now: Time) {
+    /// Passes the program's `compact` on to the core, once the log has caught up with the state. The
+    /// slots that a peer holds stay until its hold ends.
+    pub(super) fn submit_compaction(&mut self) {
         let committed = self.core().delivered().min(self.core().chosen_log().committed());
         if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= committed) {
             self.delivery.compactable = self.delivery.compactable.max(slot);
-            self.delivery.retention.on_snapshot(self.log.bytes);
+            self.holds.retention.on_snapshot(self.delivery.compactable, self.log.appended_bytes);
         }
-        if self.delivery.retention.take_compaction(now) {
-            self.submit(LocalRequest::Compact(self.delivery.compactable));
+
+        self.end_exceeded_holds();
+        if let Some(upto) = self.holds.retention.take_compaction() {
+            self.submit(LocalRequest::Compact(upto));
         }
     }
 

@@ -2,14 +2,16 @@
 //!
 //! When the core reports that a peer has compacted slots that this node lacks, the node sends that peer
 //! `Wanted`. The peer's `Offer` starts the download. The node then requests chunks, and hands them to
-//! the program in order. After the last chunk, delivery pauses until the program has installed the
-//! snapshot. The transport reports no lost message, so one timer fails all unanswered requests.
+//! the program in order. After the last chunk, delivery pauses until the program has installed or
+//! refused the snapshot. The transport reports no lost message, so one timer fails all unanswered
+//! requests.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use protocol::{NodeId, Time};
+use tracing::Level;
 
-use super::{RawNode, slot_of};
+use super::{RawNode, shorten, slot_of};
 use crate::{
     Event, Mode, Slot, SnapshotChunk,
     core::LocalRequest,
@@ -31,6 +33,8 @@ pub(super) struct Download {
     receiver: Receiver<Tag>,
     /// The index of the snapshot whose last chunk the program has received.
     pub(super) installing: Option<u64>,
+    /// Whether the node has asked for a snapshot since it last installed one.
+    has_asked: bool,
     last_request_at: Time,
     doublings: u32,
     missing_state: Option<MissingState>,
@@ -61,6 +65,11 @@ impl<C> RawNode<C> {
             self.paxos.core_mut().fetch_from_next_peer();
         } else if self.download.receiver.needs_offer() && self.download.installing.is_none() {
             self.send(from, Body::Snapshot(Transfer::Wanted { beyond: delivered }));
+            if !mem::replace(&mut self.download.has_asked, true) {
+                let sentence =
+                    "needs a snapshot, because it lacks commands that a peer has compacted";
+                self.notice(Level::INFO, sentence.to_owned());
+            }
         }
     }
 
@@ -70,6 +79,14 @@ impl<C> RawNode<C> {
         match message {
             Transfer::Wanted { beyond } => self.on_snapshot_wanted(now, from, beyond),
             Transfer::Request(id, request) => self.on_chunk_request(now, from, id, request),
+            Transfer::Refused { tag, reason } => self.on_snapshot_refused(from, tag, &reason),
+            Transfer::Progress(peer_end) => self.on_progress(from, peer_end),
+            Transfer::AskProgress => {
+                self.send(from, Body::Snapshot(Transfer::Progress(self.core().next_needed())));
+            }
+            Transfer::HoldExceeded { max_held_bytes } => {
+                self.on_hold_exceeded(from, max_held_bytes);
+            }
             // The other messages belong to a download, which waits until the program has installed
             // the previous snapshot.
             _ if installing.is_some() => {}
@@ -79,9 +96,12 @@ impl<C> RawNode<C> {
                     self.paxos.core_mut().fetch_from_next_peer();
                 }
             }
-            Transfer::Gone(tag) => {
+            Transfer::Gone { tag, reason } => {
                 if receiver.current() == Some((from, tag)) {
                     receiver.reject(now);
+                    let reason = shorten(&reason);
+                    let sentence = format!("cannot download the snapshot of {from}: {reason}");
+                    self.notice(Level::WARN, sentence);
                 }
             }
             Transfer::Chunk(chunk) => {
@@ -103,6 +123,11 @@ impl<C> RawNode<C> {
                 download.receiver.on_failed(request);
             }
             download.doublings = (download.doublings + 1).min(MAX_DOUBLINGS);
+            if let Some((sender, _)) = download.receiver.current() {
+                let sentence =
+                    format!("gets no chunks of the snapshot of {sender}, and asks again");
+                self.notice(Level::WARN, sentence);
+            }
         }
 
         while let Some((to, request)) = self.download.receiver.next_request(now) {
@@ -131,11 +156,9 @@ impl<C> RawNode<C> {
         }
 
         missing.since = now;
-        tracing::error!(
-            node = %self.config().me,
-            "the state ends before the log begins, and no peer is sending a newer one: start a \
-             member whose state is intact, or restore this node's snapshot"
-        );
+        let sentence = "has a state that ends before its log begins, and no peer is sending a newer \
+                        one: start a member whose state is intact, or restore this node's snapshot";
+        self.notice(Level::ERROR, sentence.to_owned());
         Some(Event::StateMissing)
     }
 
@@ -143,7 +166,8 @@ impl<C> RawNode<C> {
     pub(super) fn next_chunk(&mut self) -> Option<Event<C>> {
         let delivered = self.core().delivered();
         let receiver = &mut self.download.receiver;
-        let Chunk { tag: Tag { index, .. }, offset, bytes: data, .. } = receiver.next_chunk()?;
+        let Chunk { tag: Tag { index, sender, .. }, offset, bytes: data, .. } =
+            receiver.next_chunk()?;
         receiver.on_written();
 
         // This node may have caught up from another peer's log.
@@ -154,10 +178,41 @@ impl<C> RawNode<C> {
 
         let is_last = receiver.is_complete();
         if is_last {
-            receiver.finish();
             self.download.installing = Some(index);
             self.submit(LocalRequest::PauseDelivery);
+            let sentence = format!(
+                "has downloaded a snapshot from {sender}, and waits for its program to load it"
+            );
+            self.notice(Level::INFO, sentence);
         }
-        Some(Event::SnapshotChunk(SnapshotChunk { index, offset, data, is_last }))
+
+        let group = self.group().expect("only a member gets snapshots");
+        Some(Event::SnapshotChunk(SnapshotChunk { group, index, offset, data, is_last }))
+    }
+
+    /// Goes on after the snapshot with this `index`, which is now the program's state.
+    pub(super) fn finish_download(&mut self, index: u64) {
+        self.download.receiver.finish();
+        self.download.has_asked = false;
+        self.delivery.applied = index;
+        self.submit(LocalRequest::Install(slot_of(index)));
+        let sentence = format!(
+            "has installed a snapshot up to slot {}, and fetches the later slots",
+            slot_of(index)
+        );
+        self.notice(Level::INFO, sentence);
+    }
+
+    /// Goes on with the program's old state, and turns to another peer.
+    pub(super) fn reject_download(&mut self, reason: &str) {
+        let (sender, tag) = self.download.receiver.current().expect("the download is complete");
+        self.download.receiver.reject(self.now);
+        self.paxos.core_mut().fetch_from_next_peer();
+        // Installing what the core has delivered already only ends its pause.
+        self.submit(LocalRequest::Install(self.core().delivered()));
+
+        let reason = shorten(reason);
+        self.notice(Level::WARN, format!("refuses the snapshot of {sender}: {reason}"));
+        self.send(sender, Body::Snapshot(Transfer::Refused { tag, reason }));
     }
 }

@@ -78,6 +78,8 @@ pub(super) struct Log {
     pub(super) bytes: u64,
     /// The bytes loaded or appended since the last `CompactionDue`.
     pub(super) growth: u64,
+    /// The bytes appended since `open`. Unlike `bytes`, this never shrinks.
+    pub(super) appended_bytes: u64,
     /// The records of the next job.
     unwritten: Vec<StoredRecord>,
     is_writing: bool,
@@ -135,6 +137,7 @@ impl Log {
             sizes,
             bytes,
             growth: bytes,
+            appended_bytes: 0,
             unwritten: Vec::new(),
             is_writing: false,
         };
@@ -161,6 +164,7 @@ impl Log {
         self.sizes.push_back(size);
         self.bytes += size;
         self.growth += size;
+        self.appended_bytes += size;
         self.unwritten.push(StoredRecord { number, data });
     }
 

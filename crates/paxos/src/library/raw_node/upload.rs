@@ -13,8 +13,9 @@ use std::{
 };
 
 use protocol::{NodeId, Time};
+use tracing::Level;
 
-use super::{RawNode, slot_of};
+use super::{RawNode, shorten, slot_of};
 use crate::{
     Event, Slot,
     library::message::{Body, Tag, Transfer, UniqueId},
@@ -23,14 +24,12 @@ use crate::{
 
 /// The size of a chunk. At 4 Mbit/s it arrives before the peer asks for it again.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The least size that is assumed for a snapshot when the log is kept for its download. The real size
-/// is known only once the snapshot has been read to its end.
-const MIN_ASSUMED_BYTES: u64 = 2_000_000;
 /// The time between attempts to read from a source that returns `WouldBlock`.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
 /// The time that the program may take to supply a snapshot.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
-/// The time without a message from the peer after which its upload is dropped.
+/// The time without a message from the peer after which its upload is dropped. Its hold on the
+/// log stays, because the peer asks for no chunks while it loads the snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which a peer is referred to other nodes after its upload has failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
@@ -64,6 +63,10 @@ struct Source {
 impl Upload {
     fn failed(now: Time) -> Self {
         Self { asked_at: None, source: None, expires_at: now.plus(FAILURE_PAUSE) }
+    }
+
+    fn tag(&self) -> Option<Tag> {
+        self.source.as_ref().map(|source| source.tag)
     }
 
     pub(super) fn deadline(&self) -> Time {
@@ -124,31 +127,31 @@ impl<C> RawNode<C> {
         }
 
         let expires_at = now.plus(IDLE_TIMEOUT);
-        let upload = self.uploads.entry(by).or_insert_with(|| {
+        let Some(upload) = self.uploads.get_mut(&by) else {
+            self.uploads.insert(by, Upload { asked_at: Some(now), source: None, expires_at });
+            self.hold_log(by);
             self.events.push_back(Event::SnapshotRequested { by });
-            Upload { asked_at: Some(now), source: None, expires_at }
-        });
+            let sentence =
+                format!("asks its program for a snapshot, because {by} lacks compacted commands");
+            self.notice(Level::INFO, sentence);
+            return;
+        };
         let Some(asked_at) = upload.asked_at else {
             // The last upload has just failed, so the peer should try another node.
             self.send(by, Body::Snapshot(Transfer::Offer(None)));
             return;
         };
 
-        // The upload fails if its snapshot is too old for the peer, or the program supplies none.
-        let tag = upload.source.as_ref().map(|source| source.tag);
-        let can_go_on = match tag {
-            Some(tag) => slot_of(tag.index) > beyond,
-            None => now.since(asked_at) < PROGRAM_TIMEOUT,
-        };
-        if !can_go_on {
-            *upload = Upload::failed(now);
-            return;
-        }
-
         upload.expires_at = expires_at;
-        self.delivery.retention.hold(now, MIN_ASSUMED_BYTES);
-        if tag.is_some() {
-            self.send(by, Body::Snapshot(Transfer::Offer(tag)));
+        match upload.tag() {
+            Some(tag) if slot_of(tag.index) > beyond => {
+                self.send(by, Body::Snapshot(Transfer::Offer(Some(tag))));
+            }
+            Some(_) => self.fail_upload(by, "the snapshot is older than the receiver's state"),
+            None if now.since(asked_at) < PROGRAM_TIMEOUT => {}
+            None => {
+                self.fail_upload(by, "the program has not called `send_snapshot` in ten minutes");
+            }
         }
     }
 
@@ -172,18 +175,14 @@ impl<C> RawNode<C> {
         id: UniqueId,
         ChunkRequest { tag, offset }: ChunkRequest<Tag>,
     ) {
-        let upload = self.uploads.get_mut(&from);
+        let upload = self.uploads.get_mut(&from).filter(|upload| upload.tag() == Some(tag));
         let Some(Upload { source: Some(source), expires_at, .. }) = upload else {
-            self.send(from, Body::Snapshot(Transfer::Gone(tag)));
+            let reason = "the sender has restarted, or has given this snapshot up".to_owned();
+            self.send(from, Body::Snapshot(Transfer::Gone { tag, reason }));
             return;
         };
-        if source.tag != tag {
-            self.send(from, Body::Snapshot(Transfer::Gone(tag)));
-            return;
-        }
 
         *expires_at = now.plus(IDLE_TIMEOUT);
-        self.delivery.retention.hold(now, source.offset.max(MIN_ASSUMED_BYTES));
         source.newest_request = source.newest_request.max(id);
 
         if let Some(chunk) = source.latest.iter().find(|chunk| chunk.offset == offset).cloned() {
@@ -191,7 +190,7 @@ impl<C> RawNode<C> {
         } else if offset < source.offset && id == source.newest_request {
             // The chunk is no longer kept, and cannot be read again. This is the peer's newest request
             // and not a delayed one, so the peer has started over.
-            self.fail_upload(now, from, tag);
+            self.fail_upload(from, "the receiver has started over");
         } else if source.can_read_ahead_to(offset) {
             source.requested_offset = source.requested_offset.max(offset);
             source.read_at = Some(Time::ZERO);
@@ -205,19 +204,41 @@ impl<C> RawNode<C> {
         while let Some((&to, Upload { source: Some(source), .. })) =
             self.uploads.iter_mut().find(|(_, upload)| upload.deadline() <= turn_start)
         {
-            let tag = source.tag;
             match source.read_chunk() {
                 Ok(chunk) => self.send(to, Body::Snapshot(Transfer::Chunk(chunk))),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     source.read_at = Some(now.plus(READ_INTERVAL));
                 }
-                Err(_) => self.fail_upload(now, to, tag),
+                Err(error) => {
+                    self.fail_upload(to, &format!("reading the snapshot has failed: {error}"));
+                }
             }
         }
     }
 
-    fn fail_upload(&mut self, now: Time, to: NodeId, tag: Tag) {
-        self.uploads.insert(to, Upload::failed(now));
-        self.send(to, Body::Snapshot(Transfer::Gone(tag)));
+    /// Drops a snapshot that the peer's program has refused, so that it is not sent again from the cache.
+    pub(super) fn on_snapshot_refused(&mut self, by: NodeId, tag: Tag, reason: &str) {
+        // The upload may have expired while the peer was checking the snapshot.
+        if self.uploads.get(&by).is_none_or(|upload| upload.tag() == Some(tag)) {
+            self.end_upload(by);
+            let sentence = format!("has sent a snapshot that {by} refuses: {}", shorten(reason));
+            self.notice(Level::WARN, sentence);
+        }
+    }
+
+    /// Ends the upload to `to`, and tells both operators why.
+    fn fail_upload(&mut self, to: NodeId, reason: &str) {
+        let reason = shorten(reason);
+        self.notice(Level::WARN, format!("cannot send a snapshot to {to}: {reason}"));
+        if let Some(tag) = self.uploads.get(&to).and_then(Upload::tag) {
+            self.send(to, Body::Snapshot(Transfer::Gone { tag, reason }));
+        }
+        self.end_upload(to);
+    }
+
+    /// Ends the upload to `to` and its hold on the log, and refers that peer to other nodes for a while.
+    pub(super) fn end_upload(&mut self, to: NodeId) {
+        self.uploads.insert(to, Upload::failed(self.now));
+        self.release_log(to);
     }
 }

@@ -52,6 +52,8 @@ pub(super) enum Reply {
     Done,
     NotDone(RequestError),
     OtherGroup,
+    /// The new node is a member, but does not answer the leader.
+    NewNodeIsSilent,
 }
 
 /// A group and the addresses of its members.
@@ -105,6 +107,9 @@ impl Group {
                     request.replacement = Some(Replacement { old, new, member });
                 }
                 Ok(Reply::NotDone(RequestError::Refused(error))) => match error {
+                    ChangeError::Lagging { learner, slots: 0 } => {
+                        retries.set_cause(to, format!("the program of {learner} is behind"));
+                    }
                     ChangeError::Pending
                     | ChangeError::Lagging { .. }
                     | ChangeError::NoMajority { .. } => {
@@ -116,6 +121,9 @@ impl Group {
                     let state = if error == RequestError::Busy { "busy" } else { "not the leader" };
                     retries.set_cause(to, format!("{to} is {state}"));
                     nodes.rotate_left(1);
+                }
+                Ok(Reply::NewNodeIsSilent) => {
+                    retries.set_cause(to, format!("{new} does not answer the leader; see its log"));
                 }
                 Ok(Reply::OtherGroup) => {
                     retries.set_cause(to, format!("{to} belongs to another group"));
@@ -144,19 +152,17 @@ pub(super) fn on_request<C>(node: &mut RawNode<C>, now: Time, request: Request) 
             None => Reply::NotDone(RequestError::Busy),
         },
         Some(_) if !core.is_leader() => Reply::NotDone(RequestError::NotLeader(node.leader())),
-        Some(replacement) => match advance(node, now, &replacement) {
-            Ok(()) => Reply::Done,
-            Err(error) => Reply::NotDone(RequestError::Refused(error)),
-        },
+        Some(replacement) => advance(node, now, &replacement)
+            .unwrap_or_else(|error| Reply::NotDone(RequestError::Refused(error))),
     }
 }
 
-/// Starts the next step on the leader. Returns `Ok` only if all steps are complete.
+/// Starts the next step on the leader. Returns `Done` only if all steps are complete.
 fn advance<C>(
     leader: &mut RawNode<C>,
     now: Time,
     replacement: &Replacement,
-) -> Result<(), ChangeError> {
+) -> Result<Reply, ChangeError> {
     let core = leader.core();
     if !core.can_start_change() {
         return Err(ChangeError::Pending);
@@ -164,9 +170,9 @@ fn advance<C>(
     let membership = core.membership().ok_or(ChangeError::Pending)?;
 
     match replacement.next_step(membership, &core.status().peers)? {
-        Step::Done => Ok(()),
-        Step::Wait { lag } => {
-            let slots = lag.unwrap_or(core.chosen_log().committed().0);
+        Step::Done => Ok(Reply::Done),
+        Step::Wait { lag: None } => Ok(Reply::NewNodeIsSilent),
+        Step::Wait { lag: Some(slots) } => {
             Err(ChangeError::Lagging { learner: replacement.new, slots })
         }
         Step::Change(change) => {
@@ -189,12 +195,18 @@ mod tests {
         let replacement = Some(Replacement { old: NodeId(3), new: NodeId(4), member });
         let request = Request { group: GroupIdentity(9), replacement };
         let refusal = Reply::NotDone(RequestError::Refused(ChangeError::Pending));
-        let replies = [Reply::Disk(DiskId(5)), Reply::Done, refusal, Reply::OtherGroup];
+        let replies = [
+            Reply::Disk(DiskId(5)),
+            Reply::Done,
+            refusal,
+            Reply::OtherGroup,
+            Reply::NewNodeIsSilent,
+        ];
         let mut bytes = Vec::new();
         protocol::codec::encode_into(&(request, replies), u64::MAX, &mut bytes).unwrap();
         assert_eq!(
             bytes,
-            [&[9, 1, 3, 4, 5, 1, b'a', 0][..], &[0, 5], &[1], &[2, 6, 1], &[3]].concat()
+            [&[9, 1, 3, 4, 5, 1, b'a', 0][..], &[0, 5], &[1], &[2, 6, 1], &[3], &[4]].concat()
         );
     }
 }

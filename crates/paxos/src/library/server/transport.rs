@@ -83,8 +83,7 @@ pub(super) async fn start(
     deliver: Deliver,
 ) -> Result<(RunningNode, Outbox), StartError> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
-    let listener = network
-        .listen(listen)
+    let listener = net::listen_when_free(&*network, listen)
         .await
         .map_err(|error| StartError::Listen { address: listen.to_string(), error })?;
     let identity = Identity::fixed(CLUSTER, me);

@@ -1,72 +1,109 @@
-//! The sender's rule: keep the log while a peer downloads a snapshot and catches up.
+//! The sender's rule: keep the log until the receiver has caught up, or the log has grown too much.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use protocol::Time;
+use protocol::NodeId;
 
-/// The longest time for which one chunk holds the log.
-const MAX_HOLD: Duration = Duration::from_secs(120);
+use crate::Slot;
 
 /// Defers compaction for peers that download a snapshot. Otherwise a peer of a busy group would find
 /// the slots after its snapshot compacted, and would need one snapshot after another.
 ///
-/// Such a peer *holds* the log. A hold ends when the peer has been silent for too long, or when a new
-/// download has become cheaper than the log. Suppose that a peer downloads 100 MB, and a new snapshot
-/// allows a compaction when the log has 500 MB. That compaction is deferred, at most until the first
-/// snapshot at which the log has 600 MB or more.
+/// Such a peer *holds* the log while it downloads the snapshot, loads it, and fetches the later slots.
+/// Nobody knows how long that takes, so time ends no hold. But the log is in memory, so each hold has a
+/// bound in bytes. That bound also ends the hold of a peer that has died.
+///
+/// `log_bytes` in the methods below is a count that grows with the log, and never shrinks.
 #[derive(Debug, Default)]
 pub struct Retention {
-    hold: Option<Hold>,
-    /// The size of the log when the oldest deferred compaction became possible.
-    deferred_at: Option<u64>,
+    holds: BTreeMap<NodeId, Hold>,
+    /// The end of the latest snapshot, until the log is compacted up to there.
+    due: Option<Slot>,
+    /// The latest result of `take_compaction`.
+    compacted: Slot,
 }
 
-/// The claim of all downloads on the log.
-#[derive(Clone, Copy, Debug, Default)]
+/// One peer's claim on the log.
+#[derive(Clone, Copy, Debug)]
 struct Hold {
-    until: Time,
-    /// The size of the largest snapshot that the hold serves.
-    bytes: u64,
+    /// The first slot to keep.
+    from: Slot,
+    /// The bytes by which the log may grow from `deferred_at` on.
+    max_bytes: u64,
+    /// The value of `log_bytes` when this hold first deferred a compaction.
+    deferred_at: Option<u64>,
+    /// The end of this node's log at the peer's previous report.
+    target: Slot,
 }
 
 impl Retention {
-    /// Holds the log for a peer that has asked for a part of a snapshot of `bytes`. The peer gets one
-    /// second per megabyte to ask again, or to install the snapshot and fetch the later slots.
-    pub fn hold(&mut self, now: Time, bytes: u64) {
-        let until = now.plus(Duration::from_micros(bytes).min(MAX_HOLD));
-        let old = self.hold.unwrap_or_default();
-        self.hold = Some(Hold { until: until.max(old.until), bytes: bytes.max(old.bytes) });
-    }
-
-    /// Ends the hold early.
-    pub fn release(&mut self) {
-        // An expired hold still has a deadline, at which the caller takes the deferred compaction.
-        if let Some(hold) = &mut self.hold {
-            *hold = Hold { until: Time::ZERO, bytes: 0 };
+    /// Keeps the slots from `from` on for `peer`. Once that defers a compaction, the log may grow by
+    /// `max_bytes`. The call changes nothing if the peer holds these slots already.
+    pub fn hold(&mut self, peer: NodeId, from: Slot, max_bytes: u64) {
+        if self.holds.get(&peer).is_none_or(|hold| hold.from != from) {
+            self.holds.insert(peer, Hold { from, max_bytes, deferred_at: None, target: Slot::END });
         }
     }
 
-    /// Notes that a new snapshot allows a compaction. `log_bytes` must grow with the log.
-    pub fn on_snapshot(&mut self, log_bytes: u64) {
-        let deferred_at = *self.deferred_at.get_or_insert(log_bytes);
-        let growth = log_bytes.saturating_sub(deferred_at);
-        if self.hold.is_some_and(|hold| growth >= hold.bytes) {
-            self.hold = None;
-        }
-    }
-
-    /// Returns whether to compact now. Call it after `on_snapshot`, and at the deadline.
-    pub fn take_compaction(&mut self, now: Time) -> bool {
-        if self.hold.is_some_and(|hold| now < hold.until) {
+    /// Notes that `peer` has all slots below `peer_end`, while this node has those below `own_end`.
+    /// Returns whether that ends a hold.
+    ///
+    /// In a busy group, a report is out of date when it arrives. So a peer has caught up once it has all
+    /// that this node had at the previous report, and all that a compaction would discard.
+    pub fn on_progress(&mut self, peer: NodeId, peer_end: Slot, own_end: Slot) -> bool {
+        let Some(hold) = self.holds.get_mut(&peer) else { return false };
+        let needed = hold.target.min(own_end).max(self.due.unwrap_or_default());
+        hold.target = own_end;
+        if peer_end < needed {
             return false;
         }
-        self.hold = None;
-        self.deferred_at.take().is_some()
+        self.holds.remove(&peer);
+        true
     }
 
-    /// Returns the end of the hold, if there is one.
+    /// Ends the holds for which `is_ended` is true, given the peer and the first slot that it holds.
+    pub fn release(&mut self, is_ended: impl Fn(NodeId, Slot) -> bool) {
+        self.holds.retain(|peer, hold| !is_ended(*peer, hold.from));
+    }
+
+    /// Notes that a durable snapshot allows a compaction of the slots below `upto`.
+    pub fn on_snapshot(&mut self, upto: Slot, log_bytes: u64) {
+        self.due = Some(upto);
+        for hold in self.holds.values_mut().filter(|hold| hold.from < upto) {
+            hold.deferred_at.get_or_insert(log_bytes);
+        }
+    }
+
+    /// Ends a hold that has reached its bound, and returns its peer.
+    pub fn take_exceeded(&mut self, log_bytes: u64) -> Option<NodeId> {
+        let is_exceeded = |_: &NodeId, hold: &mut Hold| {
+            hold.deferred_at.is_some_and(|start| log_bytes - start >= hold.max_bytes)
+        };
+        self.holds.extract_if(.., is_exceeded).next().map(|(peer, _)| peer)
+    }
+
+    /// Returns the slot below which to compact now. Call it after each of the methods above.
+    pub fn take_compaction(&mut self) -> Option<Slot> {
+        let due = self.due?;
+        // A part of the compaction goes ahead, or overlapping holds could defer all of it for ever.
+        let upto = self.holds.values().map(|hold| hold.from).fold(due, Slot::min);
+        if upto == due {
+            self.due = None;
+        } else if upto <= self.compacted {
+            return None;
+        }
+        self.compacted = upto;
+        Some(upto)
+    }
+
+    /// Returns the peers that hold the log.
+    pub fn holders(&self) -> impl Iterator<Item = NodeId> {
+        self.holds.keys().copied()
+    }
+
+    /// Returns whether any peer holds the log.
     #[must_use]
-    pub fn deadline(&self) -> Option<Time> {
-        self.hold.map(|hold| hold.until)
+    pub fn is_held(&self) -> bool {
+        !self.holds.is_empty()
     }
 }

@@ -1,12 +1,13 @@
 //! The first start of a group, and storages that are lost, swapped or damaged.
 
 use paxos::{
-    Config, ConfigError, Error, MemoryStorage, Mode, Storage, StoredRecord, raw_node::RawNode,
+    Applied, Config, ConfigError, Error, GroupIdentity, MemoryStorage, Mode, Storage, StoredRecord,
+    raw_node::RawNode,
 };
 
 use super::{Group, config, id};
 
-fn open_error(config: Config, records: &[StoredRecord], applied: u64) -> Option<Error> {
+fn open_error(config: Config, records: &[StoredRecord], applied: Applied) -> Option<Error> {
     RawNode::<u32>::open(config, records.to_vec(), applied).err()
 }
 
@@ -111,6 +112,7 @@ fn compacted_storage_opens_only_with_its_configuration_and_records() {
     group.commit(leader, &["c", "d"]);
     let records = group.members[leader].storage.load().unwrap();
     assert!(records[0].number > 2);
+    let [old, applied] = [old, applied].map(|index| Applied { group: group.identity(), index });
     assert!(open_error(config(leader), &records, applied).is_none());
     let with_leftover = [&[first_record], &records[..]].concat();
     assert!(open_error(config(leader), &with_leftover, applied).is_none());
@@ -190,4 +192,55 @@ fn original_is_refused_too_if_the_copy_has_voted() {
     group.members[restored] = group.open(restored, original, 0);
     group.run(500);
     assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+}
+
+#[test]
+fn state_of_another_group_is_refused_whether_it_is_behind_or_ahead() {
+    let (mut group, [leader, follower, _]) = Group::elect(|_| {});
+    let last = group.commit(leader, &["a", "b"]);
+    let records = group.members[follower].storage.load().unwrap();
+    let own = group.identity();
+    let state = GroupIdentity(own.0 ^ 1);
+    for index in [1, last, 300 << 16 | 1] {
+        let error = open_error(config(follower), &records, Applied { group: state, index });
+        assert_eq!(format!("{error:?}"), format!("{:?}", Some(Error::ForeignState { state, own })));
+        assert!(open_error(config(follower), &records, Applied { group: own, index }).is_none());
+    }
+}
+
+#[test]
+fn new_node_with_the_state_of_another_group_stops_when_it_is_added() {
+    let (mut group, [leader, ..]) = Group::elect(|_| {});
+    let index = group.commit(leader, &["a"]);
+    let (new, add) = group.join();
+    let foreign = Applied { group: GroupIdentity(group.identity().0 ^ 1), index };
+    let records = group.members[new].storage.load().unwrap();
+    group.members[new].node = RawNode::open(config(new), records, foreign).unwrap();
+    group.change(leader, add).unwrap();
+    group.commit(leader, &["b"]);
+    assert!(matches!(group.members[new].error, Some(Error::ForeignState { .. })));
+    assert!(group.members[new].commands().is_empty());
+}
+
+#[test]
+fn node_with_another_origin_neither_joins_nor_starts_from_its_initial_state() {
+    let with_origin = |config: &mut Config| config.origin = "the old database".into();
+    let (mut group, [leader, ..]) = Group::elect(with_origin);
+    group.commit(leader, &["a"]);
+    group.configure = |_| {};
+    let (new, add) = group.join();
+    group.change(leader, add).unwrap();
+    assert!(matches!(group.members[new].error, Some(Error::OtherOrigin)));
+    assert!(group.members[new].commands().is_empty());
+
+    group.configure = with_origin;
+    group.restart(new, 0);
+    group.run(500);
+    assert_eq!(group.members[new].commands(), ["a"]);
+
+    for member in [leader, new] {
+        let records = group.members[member].storage.load().unwrap();
+        let error = open_error(config(member), &records, Applied::NOTHING);
+        assert!(matches!(error, Some(Error::OtherOrigin)), "{error:?}");
+    }
 }

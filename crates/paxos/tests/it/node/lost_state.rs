@@ -1,6 +1,6 @@
 //! Nodes that keep their compacted log, but restart with the initial state.
 
-use paxos::{Config, Error, Event, MemoryStorage, Node};
+use paxos::{Applied, Config, Error, Event, MemoryStorage, Node};
 
 use super::{Group, id};
 
@@ -98,12 +98,12 @@ fn node_without_state_does_not_ask_its_program_for_a_snapshot() {
 fn only_member_does_not_open_without_its_state() {
     let mut config = Config::new(id(0), [id(0)]);
     config.tuning.trailing_slots = 0;
-    let mut node = Node::open(config.clone(), MemoryStorage::default(), 0).unwrap();
+    let mut node = Node::open(config.clone(), MemoryStorage::default(), Applied::NOTHING).unwrap();
     for command in ["a", "b", "c"] {
         node.propose(command, ());
         while node.poll().unwrap().is_some() {}
         node.compact(node.status().applied);
     }
-    let reopened = Node::<_, ()>::open(config, node.into_storage(), 0);
+    let reopened = Node::<_, ()>::open(config, node.into_storage(), Applied::NOTHING);
     assert!(matches!(reopened, Err(Error::StateTooOld)), "{reopened:?}");
 }

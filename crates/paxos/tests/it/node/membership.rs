@@ -262,7 +262,11 @@ fn survivor_goes_on_alone_and_stops_the_old_majority_when_it_returns() {
 
     group.heal();
     group.run(500);
-    assert!(group.is_removed(leader) && group.is_removed(other));
+    group.restart(other, 0);
+    group.run(500);
+    for member in [leader, other] {
+        assert!(matches!(group.members[member].error, Some(Error::LeftBehind)));
+    }
     let (new, add) = group.join();
     group.change(survivor, add).unwrap();
     group.change(survivor, MembershipChange::Promote(id(new))).unwrap();

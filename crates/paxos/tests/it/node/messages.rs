@@ -1,11 +1,15 @@
 //! The encoding of messages, and transports that lose, repeat or delay them.
 
-use std::{io::ErrorKind, mem};
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind, Read},
+    mem,
+};
 
 use paxos::{Config, ConfigError, Message, Storage, Tuning, agreement::Ballot};
 use simulator::Golden;
 
-use super::{Group, config, id};
+use super::{Group, config, id, snapshots::Transfer};
 
 #[test]
 fn stream_carries_messages_and_refuses_anything_else() {
@@ -148,12 +152,41 @@ fn snapshot_transfer_keeps_its_encoding() {
         (&[1, 1, 4, 5, 6, 7], "Offer(Some(TAG))"),
         (&[2, 2, 3, 4, 5, 6, 7, 8], "seq: 3 }, ChunkRequest { tag: TAG, offset: 8 })"),
         (&[3, 4, 5, 6, 7, 8, 9, 1, b'x'], "Chunk { tag: TAG, offset: 8, total: 9, bytes: b\"x\" }"),
-        (&[4, 4, 5, 6, 7], "Gone(TAG)"),
+        (&[4, 4, 5, 6, 7, 1, b'x'], "Gone { tag: TAG, reason: \"x\" }"),
+        (&[5, 4, 5, 6, 7, 1, b'x'], "Refused { tag: TAG, reason: \"x\" }"),
+        (&[6], "AskProgress"),
+        (&[7, 4], "Progress(4)"),
+        (&[8, 4], "HoldExceeded { max_held_bytes: 4 }"),
     ] {
         // Version, sender, recipient, no group, no reply address, a step of a transfer.
-        let bytes = [&[3, 1, 2, 0, 0, 2], step].concat();
+        let bytes = [&[4, 1, 2, 0, 0, 2], step].concat();
         let message = Message::from_bytes(&bytes).unwrap();
         assert!(format!("{message:?}").contains(&expected.replace("TAG", tag)), "{message:?}");
         assert_eq!(message.to_bytes(), bytes);
     }
+}
+
+/// A transport of requests and responses has a response to fill only after a request.
+#[test]
+fn each_reply_follows_a_request_in_the_other_direction() {
+    let mut t = Transfer::new();
+    t.send(t.leader, io::repeat(7).take(1 << 20));
+    t.group.node(t.lagging).snapshot_installed(t.index);
+    t.group.run(3000);
+
+    let mut unanswered = BTreeMap::<_, i64>::new();
+    for message in &t.group.delivered {
+        let from = message.from();
+        let to = message.to();
+        if message.is_reply() {
+            let requests = unanswered.entry((to, from)).or_default();
+            *requests -= 1;
+            assert!(*requests >= 0, "{message:?} answers nothing");
+        } else {
+            *unanswered.entry((from, to)).or_default() += 1;
+        }
+    }
+    // The replies during the partition were lost, and `Wanted` was repeated.
+    let left: i64 = unanswered.values().sum();
+    assert!(left < 20, "replies count as requests: {unanswered:?}");
 }

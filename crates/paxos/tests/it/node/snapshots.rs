@@ -6,7 +6,7 @@ use std::{
     sync::mpsc::{Receiver, Sender, TryRecvError, channel},
 };
 
-use paxos::{Event, Slot, SnapshotChunk, Storage};
+use paxos::{Config, Event, Slot, SnapshotChunk, Storage};
 
 use super::{Group, id};
 
@@ -38,17 +38,21 @@ impl Read for Parts {
 }
 
 /// A group whose leader has been asked for a snapshot at `index`, in the middle of a batch.
-struct Transfer {
-    group: Group,
-    leader: usize,
-    other: usize,
-    lagging: usize,
-    index: u64,
+pub(super) struct Transfer {
+    pub(super) group: Group,
+    pub(super) leader: usize,
+    pub(super) other: usize,
+    pub(super) lagging: usize,
+    pub(super) index: u64,
 }
 
 impl Transfer {
-    fn new() -> Self {
-        let (mut group, [leader, other, lagging]) = Group::elect(|c| c.tuning.trailing_slots = 0);
+    pub(super) fn new() -> Self {
+        Self::with(|config| config.tuning.trailing_slots = 0)
+    }
+
+    pub(super) fn with(configure: fn(&mut Config)) -> Self {
+        let (mut group, [leader, other, lagging]) = Group::elect(configure);
         group.commit(leader, &["a", "b"]);
         group.isolate(lagging);
         group.commit(leader, &["c"]);
@@ -65,7 +69,7 @@ impl Transfer {
     }
 
     /// Counts `SnapshotRequested` on the leader and on the other follower.
-    fn requests(&self) -> [usize; 2] {
+    pub(super) fn requests(&self) -> [usize; 2] {
         let lagging = id(self.lagging);
         [self.leader, self.other].map(|member| {
             let events = self.group.members[member].events.iter();
@@ -84,7 +88,7 @@ impl Transfer {
     }
 
     /// Returns the bytes since the last chunk at offset 0, if they are a whole snapshot.
-    fn received(&self) -> Option<Vec<u8>> {
+    pub(super) fn received(&self) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         for chunk in self.chunks() {
             if chunk.offset == 0 {
@@ -97,12 +101,15 @@ impl Transfer {
         self.chunks().last()?.is_last.then_some(bytes)
     }
 
-    fn send(&mut self, from: usize, data: impl Read + Send + 'static) {
+    pub(super) fn send(&mut self, from: usize, data: impl Read + Send + 'static) {
         self.group.node(from).send_snapshot(id(self.lagging), self.index, data);
         self.group.run(10);
     }
 
-    fn send_first_part(&mut self, part: &'static str) -> Sender<io::Result<&'static str>> {
+    pub(super) fn send_first_part(
+        &mut self,
+        part: &'static str,
+    ) -> Sender<io::Result<&'static str>> {
         let (sender, receiver) = channel();
         sender.send(Ok(part)).unwrap();
         self.send(self.leader, Parts { letters: receiver, unread: VecDeque::new() });

@@ -1,7 +1,7 @@
 //! A voter whose `Config::can_lead` is off.
 
 use paxos::{
-    ConfigError,
+    Applied, ConfigError,
     MembershipChange::{Promote, Remove},
 };
 
@@ -101,7 +101,8 @@ fn leader_is_removed_only_if_another_voter_can_lead() {
 #[test]
 fn tie_breaker_is_never_the_only_voter() {
     let is_refused = |config, records| {
-        let result = RawNode::<()>::open(Config { can_lead: false, ..config }, records, 0);
+        let result =
+            RawNode::<()>::open(Config { can_lead: false, ..config }, records, Applied::NOTHING);
         matches!(result, Err(Error::Config(ConfigError::OnlyVoterCannotLead)))
     };
     assert!(is_refused(Config::new(id(0), [id(0)]), Vec::new()));

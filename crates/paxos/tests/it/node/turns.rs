@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use paxos::{Config, Error, Event, Node, Storage, StoredRecord, Time, raw_node::Work};
+use paxos::{Applied, Config, Error, Event, Node, Storage, StoredRecord, Time, raw_node::Work};
 
 use super::{Group, id};
 
@@ -92,7 +92,8 @@ fn node_stays_failed_after_a_failed_write() {
         }
     }
 
-    let mut node = Node::open(Config::new(id(0), [id(0)]), FullDisk { writes: 0 }, 0).unwrap();
+    let mut node =
+        Node::open(Config::new(id(0), [id(0)]), FullDisk { writes: 0 }, Applied::NOTHING).unwrap();
     let _: &dyn Send = &node;
     for client in 0..3_u32 {
         node.propose("a", client);

@@ -183,7 +183,10 @@ fn node_without_a_state_and_without_peers_stays_idle() {
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
     let alone = node.core().membership().unwrap().forced(N1);
     let probe = PeerRequest::Probe(Default::default());
-    node.call(Some(N2), Request::Peer(paxos::core::Stamp::Full(alone.into()), probe));
+    node.call(
+        Some(N2),
+        Request::Peer(paxos::core::Stamp::Full { membership: alone.into(), origin: 0 }, probe),
+    );
     node.run_millis(2000);
     assert!(node.decided().is_empty());
 }

@@ -72,6 +72,9 @@ fn node_that_has_joined_saves_the_length_of_its_lease() {
     let membership = Membership::founded([(N2, Member::default())].into()).apply(&add).unwrap();
     let sent_at = Some(node.driver.now);
     let ask = Heartbeat { ballot: ballot(1, N2), sent_at, ..Heartbeat::default() };
-    node.call(Some(N2), Request::Peer(Stamp::Full(membership.into()), ask.into()));
+    node.call(
+        Some(N2),
+        Request::Peer(Stamp::Full { membership: membership.into(), origin: 0 }, ask.into()),
+    );
     assert!(node.driver.records.contains(&NodeRecord::Lease(Duration::from_millis(500))));
 }

@@ -83,10 +83,14 @@ impl<C: Consensus> Replica<C> {
         consistency: Consistency,
         fx: &mut Effects<Self>,
     ) {
-        let me = self.config.me;
-        if self.members.as_ref().is_none_or(|members| !members.addrs.contains_key(&me)) {
-            let error = RequestError::Refused(ChangeError::NoSuchMember(me));
+        if !self.is_member() {
+            let error = RequestError::Refused(ChangeError::NoSuchMember(self.config.me));
             fx.reply_immediately(responder, error);
+            return;
+        }
+        // The queries of clients are refused at this point too, and would otherwise never get a turn.
+        if self.has_overdue_query(now) {
+            fx.reply_immediately(responder, RequestError::Busy);
             return;
         }
 

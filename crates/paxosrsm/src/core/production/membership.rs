@@ -41,6 +41,11 @@ impl<C: Consensus> Replica<C> {
         }
     }
 
+    /// Returns whether this replica is a voter or a learner, as far as it knows.
+    pub(in crate::core) fn is_member(&self) -> bool {
+        self.members.as_ref().is_some_and(|members| members.addrs.contains_key(&self.config.me))
+    }
+
     /// Returns whether the group has other voters, from which this one could get a snapshot.
     pub(in crate::core) fn has_peers(&self) -> bool {
         self.consensus.membership().is_some_and(|membership| membership.voters.len() > 1)

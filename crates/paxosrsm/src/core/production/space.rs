@@ -59,7 +59,7 @@ struct Report {
 pub(in crate::core) struct SpaceState {
     admission: Admission,
     /// Whether the latest measurement was at the disk reserve or the quota.
-    pub(in crate::core) is_disk_full: bool,
+    is_disk_full: bool,
     pub(in crate::core) memory: Option<MemoryUse>,
     /// The number of consecutive intervals in which this replica had no headroom.
     full_intervals: u8,
@@ -89,6 +89,11 @@ impl SpaceState {
     /// Returns whether this replica itself is out of space.
     pub(in crate::core) fn is_full(&self) -> bool {
         self.full_intervals >= GRACE_INTERVALS
+    }
+
+    /// Returns whether this replica is out of space, and the disk is a cause.
+    pub(in crate::core) fn is_disk_exhausted(&self) -> bool {
+        self.is_full() && self.is_disk_full
     }
 
     /// Counts an interval of a follower, which reports less often while nothing changes.
@@ -187,7 +192,7 @@ impl<C: Consensus> Replica<C> {
         self.report_to_leader(own, fx);
 
         // The replica's own headroom decides whether it frees its log early.
-        if memory.is_some_and(MemoryUse::is_short) {
+        if memory.is_some_and(MemoryUse::is_short) || self.space.is_disk_exhausted() {
             self.release_idle_hold(now, fx);
         }
         self.snapshot_if_short(headroom, fx);

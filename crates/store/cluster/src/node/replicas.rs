@@ -12,7 +12,10 @@ use std::{
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{Addr, IdentityError, NodeAddrs, RunningNode};
-use paxosrsm::{Members, MultiPaxos, Server, server::OpenError, wal::storage::NodeStorage};
+use paxosrsm::{
+    Members, MultiPaxos, Server, consensus::LeftBehind, server::OpenError,
+    wal::storage::NodeStorage,
+};
 use protocol::NodeId;
 use shardmaster::{DEFAULT_SHARDS, ShardMaster};
 use tokio::{
@@ -288,9 +291,16 @@ async fn has_lost_peers(host: &Host, book: &Registry, group: GroupId) -> bool {
 async fn next_end(running: &mut BTreeMap<GroupId, Replica>) -> Option<(GroupId, io::Result<()>)> {
     let mut ends = FuturesUnordered::new();
     for (&group, replica) in running {
-        ends.push(async move { (group, replica.server.wait().await) });
+        ends.push(async move { (group, replica.server.wait().await.or_else(accept_recovery)) });
     }
     ends.next().await
+}
+
+/// Counts a recovery from another node as a removal. The node must keep running, so that the cluster can
+/// let it leave. The replica has logged the error.
+fn accept_recovery(error: io::Error) -> io::Result<()> {
+    let is_left_behind = error.get_ref().is_some_and(|cause| cause.is::<LeftBehind>());
+    if is_left_behind { Ok(()) } else { Err(error) }
 }
 
 /// Starts the server of a replica's layer, behind the node's router.

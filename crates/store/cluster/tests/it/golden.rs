@@ -81,6 +81,7 @@ fn overview() -> Overview {
         last_contact: Some(time),
         lag: Some(3),
         is_disk_stalled: true,
+        is_behind: false,
         is_refused: false,
     };
     let leader = LeaderReport { node: NODE, membership, peers: vec![peer] };

@@ -32,7 +32,7 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
     let peers = members[1..].iter().map(|&(node, letter)| {
         let last_contact = Some(std::time::Duration::ZERO);
         let lag = (letter != 'd').then_some(if letter == 'b' { 1000 } else { 0 });
-        PeerHealth { node, last_contact, lag, is_disk_stalled: false, is_refused: false }
+        PeerHealth { node, last_contact, lag, ..PeerHealth::default() }
     });
     let nodes = members.iter().map(|&(node, letter)| {
         let mut status = NodeStatus::default();

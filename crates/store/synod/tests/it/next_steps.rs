@@ -6,14 +6,15 @@ use net::{Denied, Role};
 use synod::NEXT_STEPS;
 
 /// The files with those errors, below `crates`. Several of the errors cannot be created from outside.
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     "base/net/src/handshake.rs",
     "base/net/src/rpc.rs",
     "base/net/src/tls/certificates.rs",
     "base/net/src/tls/stream.rs",
     "wal/src/error.rs",
     "viewservice/src/message.rs",
-    "paxosrsm/src/multi_paxos.rs",
+    "paxos/src/production/notice.rs",
+    "paxosrsm/src/core/snapshots.rs",
     "shardmaster/src/command.rs",
 ];
 

@@ -101,9 +101,8 @@ fn terminate(cluster: &mut TestCluster, node: NodeId) -> usize {
     let (before_signal, after_signal) = log.rsplit_once("signal again").unwrap();
     let (_, since_start) = before_signal.rsplit_once("is listening on").unwrap();
     let last_run = since_start.to_owned() + after_signal;
-    // The registry, the shardmaster and the locks all log as group 0.
-    for group in ["group=0", "group=1", "group=2"] {
-        let mut lines = last_run.lines().filter(|line| line.ends_with(group));
+    for group in ["registry-replica", "master-replica", "lock-replica", "group=1", "group=2"] {
+        let mut lines = last_run.lines().filter(|line| line.contains(group));
         let role = lines.rfind(|line| line.contains("leader") || line.contains("follows"));
         assert!(role.is_none_or(|role| role.contains("follows")), "it left no successor: {log}");
     }

@@ -256,7 +256,10 @@ fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
     wait_until("the log names the node", || {
         logs().contains(&format!("{} is down", cluster.addr(3)))
     });
-    assert!(!logs().contains("to be added") && !logs().contains("connect"), "{}", logs());
+    // The log has no line for each connection. If node 3 has led, it does give the cause of the election.
+    for noise in ["to be added", "connected to", "cannot connect to", "lost the connection to"] {
+        assert!(!logs().contains(noise), "{}", logs());
+    }
     cluster.kill(&[2]);
     wait_until("the leader has stepped down", || {
         cluster.list().findings.to_string().contains("majority")

@@ -3,7 +3,7 @@
 use std::{hint::black_box, time::Duration};
 
 use paxos::{
-    Config, Event, MemoryStorage, NodeId, Time,
+    Applied, Config, Event, MemoryStorage, NodeId, Time,
     raw_node::{RawNode, Work},
 };
 
@@ -30,7 +30,8 @@ impl Group for Replicas {
         let members = || (1..=params.replicas as u16).map(NodeId);
         let replica = |me: NodeId| {
             let config = Config { seed: Some(me.0.into()), ..Config::new(me, members()) };
-            let node = RawNode::open(config, Vec::new(), 0).expect("a valid configuration");
+            let node =
+                RawNode::open(config, Vec::new(), Applied::NOTHING).expect("a valid configuration");
             Replica { node, storage: MemoryStorage::default(), decided: 0 }
         };
         let mut group = Self {

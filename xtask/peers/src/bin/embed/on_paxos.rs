@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use paxos::{Config, Event, FileStorage, NodeId, server};
+use paxos::{Applied, Config, Event, FileStorage, NodeId, server};
 
 use crate::failover::run_writer;
 
@@ -12,7 +12,8 @@ pub(crate) async fn serve(node: usize, addrs: &[String], dir: &Path) -> Result<(
     let id = NodeId(node as u16 + 1);
     let members = (1..).map(NodeId).zip(addrs);
     let config = Config::new(id, members.clone().map(|(id, _)| id)).with_addresses(members);
-    let (handle, mut events) = server::start(config, None, FileStorage::open(dir, id)?, 0).await?;
+    let (handle, mut events) =
+        server::start(config, None, FileStorage::open(dir, id)?, Applied::NOTHING).await?;
     let write = async || {
         handle.propose("job", ())?;
         loop {
