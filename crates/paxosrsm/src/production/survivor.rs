@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fmt, io,
     sync::Arc,
 };
 
@@ -38,12 +38,40 @@ pub struct Survivor<M> {
     membership: Arc<Membership>,
     /// The addresses with which the node was started, which may be newer than the membership's.
     addresses: BTreeMap<NodeId, NotedAddress>,
+    progress: Progress,
     promised: Ballot,
     /// The end of all slots that the log mentions.
     log_end: Slot,
     last_record: Lsn,
     /// Whether the replica is still a member, as far as its own log knows.
     is_member: bool,
+}
+
+/// How far a survivor has come. Of several survivors, the greatest loses least.
+///
+/// The length alone would mislead. A leader that was cut off has voted for commands that nobody else has,
+/// while the others have chosen fewer commands in the same slots, at a higher ballot. So the fields are
+/// compared in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Progress {
+    /// The end of the slots that the survivor knows to be chosen.
+    pub chosen: Slot,
+    /// The ballot of the last vote that its state includes beyond those slots, or [`Ballot::NONE`].
+    pub ballot: Ballot,
+    /// The first slot that its state lacks.
+    pub applied: Slot,
+}
+
+/// Prints the fields in the order of their comparison.
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { chosen, ballot, applied } = *self;
+        write!(f, "{} chosen slots", chosen.0)?;
+        if ballot != Ballot::NONE {
+            write!(f, ", then votes up to ballot {ballot}, {} slots in all", applied.0)?;
+        }
+        Ok(())
+    }
 }
 
 /// The reason why a group cannot go on from a replica.
@@ -124,8 +152,18 @@ impl<M: StateMachine> Survivor<M> {
         }
 
         // The commands after the snapshot are applied, whether they are chosen or only voted for.
-        let vote = |slot| acceptor.vote(slot).map(|vote| &vote.value);
-        while let Some(value) = chosen_log.value(state.applied).or(vote(state.applied)) {
+        let chosen = state.applied.max(chosen_log.committed());
+        let mut ballot = Ballot::NONE;
+        loop {
+            let value = match (chosen_log.value(state.applied), acceptor.vote(state.applied)) {
+                (Some(value), _) => value,
+                (None, Some(vote)) => {
+                    ballot = vote.ballot;
+                    &vote.value
+                }
+                (None, None) => break,
+            };
+
             let undecodable = UndecodableCommand(state.applied);
             for command in &value.commands().ok_or(undecodable)? {
                 state.machine.apply(Codec::decode(command).ok_or(undecodable)?);
@@ -142,6 +180,7 @@ impl<M: StateMachine> Survivor<M> {
         Ok(Self {
             node,
             storage,
+            progress: Progress { chosen, ballot, applied: state.applied },
             state,
             membership,
             addresses,
@@ -165,10 +204,10 @@ impl<M: StateMachine> Survivor<M> {
         }
     }
 
-    /// Returns the first slot that the state lacks. Of several survivors, the highest loses least.
-    /// Compare them before any [`save`](Self::save), which raises the slot.
-    pub fn applied(&self) -> Slot {
-        self.state.applied
+    /// Returns how far the replica has come. Compare survivors before any [`save`](Self::save), which
+    /// raises the result.
+    pub fn progress(&self) -> Progress {
+        self.progress
     }
 
     /// Returns the last membership that the replica has seen.

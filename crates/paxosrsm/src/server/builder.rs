@@ -84,8 +84,8 @@ impl Builder {
     /// [`Survivor::save`] then makes the node the only member, and it starts as usual.
     ///
     /// **Commands that were acknowledged without this node are lost.** The other members must never run
-    /// again. If several directories are left, save only the one that has
-    /// [applied](Survivor::applied) most. `initial` is as for [`start`](Self::start). The call blocks its
+    /// again. If several directories are left, save only the one with the greatest
+    /// [`progress`](Survivor::progress). `initial` is as for [`start`](Self::start). The call blocks its
     /// thread while it applies the log.
     ///
     /// The call asks the members that this builder lists, and those that the directory knows.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::{FutureExt, future::join_all};
 use paxosrsm::{
     Client, MembershipError, MultiPaxos, NodeId, Server, Service,
     consensus::ChangeError,
@@ -187,6 +188,33 @@ async fn recovery_asks_the_given_members_that_its_directory_does_not_know() {
     let builder = Server::builder(NodeId(1), members([1, 4, 5])).network(group.network.clone());
     let refused = builder.storage(group.storage(1)).recover(Tally::default()).await;
     assert!(matches!(refused, Err(SurvivorError::MemberIsUp(NodeId(4 | 5)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_with_the_acknowledged_command_outranks_a_longer_log_of_an_old_leader() {
+    let mut group = Group::new();
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
+    join_all((0..2).map(|_| client.submit(0).map(Result::unwrap))).await;
+    sleep(Duration::from_secs(2)).await;
+
+    // The leader votes for two commands that nobody else gets.
+    let NodeId(old) = leader(&client).await.me;
+    let old_leader = servers.remove(&old).unwrap();
+    let others: Vec<_> = servers.keys().copied().collect();
+    join_all(servers.into_values().map(Server::crash)).await;
+    for _ in 0..2 {
+        assert!(timeout(Duration::from_millis(50), client.submit(0)).await.is_err());
+    }
+    old_leader.crash().await.unwrap();
+
+    let servers = [group.start::<Tally>(others[0]).await, group.start(others[1]).await];
+    client.submit(0).await.unwrap();
+    join_all(servers.map(Server::crash)).await;
+
+    let stale = group.builder(old).recover(Tally::default()).await.unwrap().progress();
+    let current = group.builder(others[0]).recover(Tally::default()).await.unwrap().progress();
+    assert!(stale.applied > current.applied && current > stale, "{stale}; {current}");
 }
 
 #[tokio::test(start_paused = true)]

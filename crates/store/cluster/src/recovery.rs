@@ -35,9 +35,9 @@ use lockmgr::LockStateMachine;
 use net::{Addr, Identity, Network};
 use paxos::Membership;
 use paxosrsm::{
-    Slot, StateMachine,
+    StateMachine,
     sessions::Sessions,
-    survivor::{Survivor, SurvivorError, check_others_are_down},
+    survivor::{Progress, Survivor, SurvivorError, check_others_are_down},
 };
 use protocol::{ClusterId, Gid, NodeId};
 use shardmaster::ShardMaster;
@@ -76,8 +76,8 @@ struct Services {
 pub struct ReplicaSummary {
     /// Its group.
     pub group: GroupId,
-    /// The first slot that it lacks. Of several survivors, the highest loses least.
-    pub applied: Slot,
+    /// Of several survivors, the greatest loses least.
+    pub progress: Progress,
     /// The last membership that it has seen.
     pub membership: Arc<Membership>,
 }
@@ -361,9 +361,9 @@ impl Files {
             result => result?,
         };
 
-        let applied = survivor.applied();
+        let progress = survivor.progress();
         let membership = Arc::clone(survivor.membership());
-        self.replicas.push(ReplicaSummary { group, applied, membership });
+        self.replicas.push(ReplicaSummary { group, progress, membership });
         self.others.extend(survivor.others().map(|(node, addr)| (node, addr.into())));
         Ok(survivor)
     }

@@ -48,12 +48,13 @@ pub(super) async fn run(
     let explain = |error| flags.directory.explain(error);
     let node = flags.directory.load(StoppedNode::open)?;
     let id = node.id().0;
-    for ReplicaSummary { group, applied, membership } in node.replicas() {
+    for ReplicaSummary { group, progress, membership } in node.replicas() {
         let object = json!({
-            "node": id, "group": group.gid().0, "replica": group.to_string(), "slots": applied.0,
-            "membership": membership.number,
+            "node": id, "group": group.gid().0, "replica": group.to_string(),
+            "chosen_slots": progress.chosen.0, "ballot": progress.ballot.to_string(),
+            "slots": progress.applied.0, "membership": membership.number,
         });
-        let text = format!("node {id} of {group} has {} slots, and {membership}", applied.0);
+        let text = format!("node {id} of {group} has {progress}, and {membership}");
         output::print_result(format, &object, &text, &text)?;
     }
 
@@ -65,8 +66,9 @@ pub(super) async fn run(
     }
 
     if !flags.yes {
-        let message = "nothing was changed: choose the directory with the most slots and add \
-             --yes; what the group acknowledged after those slots is then lost for good";
+        let message = "nothing was changed: choose the directory with the most chosen slots, then \
+             the highest ballot, then the most slots in all, and add --yes; what the group \
+             acknowledged after those slots is then lost for good";
         return Err(CliError::new(Exit::Refused, message));
     }
 
@@ -148,9 +150,10 @@ Examples:
   synod node recover --data synod-data --yes   go on with it alone
 
 Use this only if a majority of a group is gone for good. Stop its other nodes, run the command
-without --yes on each directory that is left, and choose the one with the most slots. WRITES THAT THE
-GROUP ACKNOWLEDGED AFTER THOSE SLOTS ARE LOST. Recover only one directory, and move the others away:
-a majority of old nodes that cannot reach the new group would serve again.
+without --yes on each directory that is left, and choose the one with the most chosen slots. Among
+equals choose the highest ballot, and then the most slots in all. WRITES THAT THE GROUP ACKNOWLEDGED
+AFTER THOSE SLOTS ARE LOST. Recover only one directory, and move the others away: a majority of old
+nodes that cannot reach the new group would serve again.
 
 The command recovers all replicas of the node, and its usual line then starts it. Recover group 1
 first, keep the nodes of the other groups running, and pass one of them as --addr.
