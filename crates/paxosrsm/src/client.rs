@@ -292,6 +292,13 @@ impl<V> Connections<V> {
         self.directory.as_ref().map(|directory| directory.newest.subscribe())
     }
 
+    /// Adopts `members` if they are newer than the known ones, and these connections follow the membership.
+    pub(crate) fn learn(&self, members: &Members) {
+        if let Some(directory) = &self.directory {
+            directory.learn(members);
+        }
+    }
+
     /// Asks `server` for the members that it knows.
     pub async fn members(&self, server: NodeId) -> Result<Members, CallError> {
         let extract = |reply| if let Reply::Members(body) = reply { Some(body) } else { None };

@@ -115,7 +115,7 @@ impl Directory {
     }
 
     /// Adopts `members` if they are newer, or if they are the founders and only some were given.
-    fn learn(&self, members: &Members) {
+    pub(super) fn learn(&self, members: &Members) {
         self.newest.send_if_modified(|known| {
             let has_more_founders = known.number == 0
                 && known.addrs.len() < members.addrs.len()

@@ -50,8 +50,8 @@ impl<S: Service> Client<S> {
     ///
     /// First start `new` at `addr`, with an id that the group has never used, an empty directory and
     /// [`join`](crate::Builder::join). A majority must be up, and keeps serving. While `new` answers the
-    /// leader, the call waits for it to receive the state, without a time limit. For a node that is a
-    /// voter already, the call changes nothing.
+    /// leader, the call waits for it to receive and apply the log, without a time limit. For a node that
+    /// is a voter already, the call changes nothing.
     ///
     /// # Errors
     ///
@@ -121,7 +121,7 @@ impl<S: Service> Client<S> {
 
         let mut deadline = deadline_after(self.timeout);
         loop {
-            match take_step(&group, &to_node, node, goal).await {
+            match take_step(self.connections(), &group, &to_node, node, goal).await {
                 Ok(Step::Done) => return Ok(()),
                 Ok(_) => deadline = deadline_after(self.timeout),
                 Err(MembershipError::Stalled(_)) if Instant::now() < deadline => {}
@@ -132,8 +132,9 @@ impl<S: Service> Client<S> {
     }
 }
 
-/// Plans the next step, and carries it out.
+/// Plans the next step, and carries it out. `own` are the connections of the calling client.
 async fn take_step(
+    own: &Connections<()>,
     group: &Connections<()>,
     to_node: &Connections<()>,
     node: NodeId,
@@ -146,6 +147,12 @@ async fn take_step(
         let reason = format!("no leader answers, so start a majority{causes}");
         return Err(MembershipError::Stalled(reason));
     };
+
+    // A later step may remove the last member that these connections know.
+    if let Ok(members) = group.members(leader).await {
+        own.learn(&members);
+        group.learn(&members);
+    }
 
     let step = match goal {
         Goal::Removed if membership.is_retired(node) => Step::Done,

@@ -173,6 +173,22 @@ async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands(
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_of_the_only_node_follows_its_own_replacement() {
+    let mut group = Group::new();
+    let mut servers = Vec::new();
+    for id in 1..=2 {
+        let builder = Server::builder(NodeId(id), members([1, id])).join(id > 1);
+        let builder = builder.network(group.network.clone()).storage(group.storage(id));
+        servers.push(builder.start(Tally::default()).await.unwrap());
+    }
+    let client = servers[0].client();
+    client.submit(0).await.unwrap();
+    client.replace(NodeId(1), NodeId(2), "n2").await.unwrap();
+    servers.remove(0).wait().await.unwrap();
+    assert_eq!(client.submit(0).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn recovery_asks_the_given_members_that_its_directory_does_not_know() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
