@@ -8,8 +8,11 @@ use tokio::sync::{broadcast, watch};
 
 use crate::consensus::Slot;
 
-/// The number of changes by which a subscriber may be behind. It loses older ones.
-const MAX_UNREAD_CHANGES: usize = 4096;
+/// The capacity of the channel, in places. A subscriber that is further behind loses changes.
+const MAX_UNREAD_PLACES: usize = 4096;
+/// A change takes one place, and one more for each full multiple of this size. So the channel holds at most
+/// 32 MiB, and one change.
+const PLACE_BYTES: usize = 8 << 10;
 
 /// A change of the state.
 #[derive(Clone)]
@@ -21,8 +24,13 @@ pub(crate) struct Change {
 
 #[derive(Clone)]
 pub(crate) enum Cause {
-    Command { command: Bytes, response: Bytes },
+    Command {
+        command: Bytes,
+        response: Bytes,
+    },
     Snapshot,
+    /// No change. It takes a place in the channel for the large command that follows.
+    Padding,
 }
 
 /// The driver's end. Dropping it closes the channels.
@@ -46,10 +54,15 @@ impl Publisher {
     }
 
     pub(super) fn publish(&self, index: Slot, cause: Cause) {
-        if let Some(changes) = self.changes.get() {
-            // All subscribers may have left.
-            let _ = changes.send(Change { index, cause });
+        let Some(changes) = self.changes.get() else { return };
+
+        // A send fails only if all subscribers have left.
+        if let Cause::Command { command, response } = &cause {
+            for _ in 0..(command.len() + response.len()) / PLACE_BYTES {
+                let _ = changes.send(Change { index, cause: Cause::Padding });
+            }
         }
+        let _ = changes.send(Change { index, cause });
     }
 }
 
@@ -63,6 +76,6 @@ impl Publications {
     /// Returns a receiver of all later changes, or `None` if the replica has stopped.
     pub(crate) fn subscribe(&self) -> Option<broadcast::Receiver<Change>> {
         let changes = self.changes.upgrade()?;
-        Some(changes.get_or_init(|| broadcast::Sender::new(MAX_UNREAD_CHANGES)).subscribe())
+        Some(changes.get_or_init(|| broadcast::Sender::new(MAX_UNREAD_PLACES)).subscribe())
     }
 }

@@ -196,8 +196,9 @@ impl<S, E: ConsensusEngine> Clone for Local<S, E> {
 
 /// The commands that a replica applies, in order and without gaps; see [`Local::subscribe`].
 ///
-/// The replica never waits for a subscriber. It keeps up to 4,096 unread commands and their responses in
-/// memory, for all subscribers together.
+/// The replica never waits for a subscriber. It keeps up to 32 MiB of unread commands and their responses
+/// in memory, for all subscribers together. Each is rounded up to a multiple of 8 KiB, so there is room for
+/// 4,096 small ones.
 pub struct Subscription<S> {
     changes: Result<broadcast::Receiver<Change>, SubscriptionError>,
     /// The first entry that the subscriber's query has not seen.
@@ -208,7 +209,7 @@ pub struct Subscription<S> {
 /// The reason why a [`Subscription`] has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubscriptionError {
-    /// The subscriber has fallen more than 4,096 commands behind, and has missed some.
+    /// The subscriber has fallen more than 4,096 commands or 32 MiB behind, and has missed some.
     #[error("the subscriber has lagged, and has missed commands: subscribe again")]
     Lagged,
     /// The replica has caught up from a peer's snapshot, so it never applies the commands in between.
@@ -248,8 +249,10 @@ impl<S: Service> Subscription<S> {
             if index < self.start {
                 continue;
             }
-            let Cause::Command { command, response } = cause else {
-                return Err(SubscriptionError::StateReplaced);
+            let (command, response) = match cause {
+                Cause::Command { command, response } => (command, response),
+                Cause::Snapshot => return Err(SubscriptionError::StateReplaced),
+                Cause::Padding => continue,
             };
 
             // Registrations, and commands that their session has refused, never reach the service.

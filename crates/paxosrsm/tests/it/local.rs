@@ -205,3 +205,26 @@ async fn node_that_has_not_joined_answers_no_stale_query_of_a_client() {
     assert!(client(&[4]).query(()).await.is_err());
     assert_eq!(client(&[3, 4]).query(()).await, Ok(1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn subscriber_that_is_more_than_32_mib_behind_is_told_so() {
+    let builder = Server::builder(NodeId(1), members([1])).network(Group::new().network);
+    let server = builder.in_memory().start(Count::default()).await.unwrap();
+    let client = server.client();
+    client.submit(String::new()).await.unwrap();
+    let command = "x".repeat(1_000_000);
+
+    let (_, mut slow) = server.local().subscribe(()).await.unwrap();
+    for _ in 0..2 {
+        client.submit(command.clone()).await.unwrap();
+    }
+    let (_, mut in_time) = server.local().subscribe(()).await.unwrap();
+    for _ in 0..32 {
+        client.submit(command.clone()).await.unwrap();
+    }
+
+    assert_eq!(slow.next().await.err(), Some(SubscriptionError::Lagged));
+    for _ in 0..32 {
+        assert_eq!(in_time.next().await.unwrap().0.len(), command.len());
+    }
+}
