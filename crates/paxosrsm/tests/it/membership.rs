@@ -224,12 +224,15 @@ async fn survivor_with_the_acknowledged_command_outranks_a_longer_log_of_an_old_
     }
     old_leader.crash().await.unwrap();
 
+    // A node records its chosen slots with its next vote. So the follower must learn of them first.
     let servers = [group.start::<Tally>(others[0]).await, group.start(others[1]).await];
+    servers[0].local().query(()).await.unwrap();
     client.submit(0).await.unwrap();
     join_all(servers.map(Server::crash)).await;
 
     let stale = group.builder(old).recover(Tally::default()).await.unwrap().progress();
     let current = group.builder(others[0]).recover(Tally::default()).await.unwrap().progress();
+    assert_eq!(stale.chosen, current.chosen);
     assert!(stale.applied > current.applied && current > stale, "{stale}; {current}");
 }
 
