@@ -47,11 +47,15 @@ pub struct Survivor<M> {
     is_member: bool,
 }
 
-/// How far a survivor has come. Of several survivors, the greatest loses least.
+/// How far a survivor has come. Of several survivors, choose the greatest.
 ///
 /// The length alone would mislead. A leader that was cut off has voted for commands that nobody else has,
 /// while the others have chosen fewer commands in the same slots, at a higher ballot. So the fields are
 /// compared in their order.
+///
+/// The greatest has every command that any survivor knows to be chosen. It may still lack an acknowledged
+/// command for which another has only voted, because a node records later that a slot was chosen. So keep
+/// the other directories until you have [compared the states](Survivor::read_state).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Progress {
     /// The end of the slots that the survivor knows to be chosen.

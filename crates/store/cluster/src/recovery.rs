@@ -76,7 +76,7 @@ struct Services {
 pub struct ReplicaSummary {
     /// Its group.
     pub group: GroupId,
-    /// Of several survivors, the greatest loses least.
+    /// Of several survivors, choose the greatest.
     pub progress: Progress,
     /// The last membership that it has seen.
     pub membership: Arc<Membership>,
