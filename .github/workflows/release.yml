@@ -10,7 +10,7 @@ permissions:
 
 env:
   # The `rust-version` of Cargo.toml.
-  RUST_VERSION: "1.95"
+  RUST_VERSION: "1.100"
 
 jobs:
   test:
