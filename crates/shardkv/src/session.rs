@@ -102,7 +102,7 @@ pub struct Session<R> {
     closed: ClosedRequests,
     /// Sorted by sequence number. Usually there is one, which is stored inline.
     #[serde(deserialize_with = "table::read_collection::<_, (SeqNum, R), _>")]
-    responses: SmallVec<[(SeqNum, R); 1]>,
+    responses: SmallVec<(SeqNum, R), 1>,
 }
 
 impl<R> Session<R> {
