@@ -280,7 +280,6 @@ impl LazySnapshot {
     }
 
     /// Returns the function that serializes the snapshot.
-    #[must_use]
     pub fn into_payload(self) -> WritePayload<'static> {
         self.0
     }
@@ -364,22 +363,22 @@ impl fmt::Debug for LazySnapshot {
 #[must_use]
 pub fn fingerprint(previous: u64, bytes: &[u8]) -> u64 {
     const MIX: u64 = 0x9E37_79B9_7F4A_7C15;
-    let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().unwrap_or_default());
     let mix = |hash: u64, word: u64| (hash.rotate_left(29) ^ word).wrapping_mul(MIX);
 
     // Every replica hashes every command. Four independent lanes let the CPU overlap the
     // multiplications.
     let seed = (previous ^ bytes.len() as u64).wrapping_mul(MIX);
     let mut lanes = [seed, seed.rotate_left(16), seed.rotate_left(32), seed.rotate_left(48)];
-    let mut blocks = bytes.chunks_exact(32);
-    for block in &mut blocks {
-        for (lane, part) in lanes.iter_mut().zip(block.chunks_exact(8)) {
-            *lane = mix(*lane, word(part));
+    let (blocks, remainder) = bytes.as_chunks::<32>();
+    for block in blocks {
+        let (words, _) = block.as_chunks::<8>();
+        for (lane, word) in lanes.iter_mut().zip(words) {
+            *lane = mix(*lane, u64::from_le_bytes(*word));
         }
     }
 
     let mut hash = lanes.into_iter().fold(seed, mix);
-    for byte in blocks.remainder() {
+    for byte in remainder {
         hash = mix(hash, u64::from(*byte));
     }
     hash ^ (hash >> 32)

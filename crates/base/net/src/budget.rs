@@ -90,7 +90,7 @@ impl Budget {
     /// Takes `bytes` from `pool` if that is empty, or would then use at most `size` bytes.
     fn charge_if_room(&self, pool: Pool, bytes: usize, size: usize) -> Option<Charge> {
         let add = |used: usize| (used == 0 || used + bytes <= size).then_some(used + bytes);
-        self.0.used_bytes[pool as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
+        self.0.used_bytes[pool as usize].try_update(Relaxed, Relaxed, add).ok()?;
         Some(Charge { budget: self.clone(), pool, bytes })
     }
 

@@ -28,7 +28,6 @@ use crate::{
 };
 
 /// Runs the command line of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     main_with(Parts::default())
 }
@@ -44,7 +43,6 @@ pub fn main() -> ExitCode {
 ///     synod::main_with(synod::Parts::default().consensus("mine", MyEngine::new))
 /// }
 /// ```
-#[must_use]
 pub fn main_with(parts: Parts) -> ExitCode {
     parent::exit_with_parent();
     let result = match supervisor::run_if_supervisor() {

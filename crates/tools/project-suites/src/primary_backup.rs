@@ -87,7 +87,6 @@ const STAGES: &[Stage<Operation>] = &[
 ];
 
 /// The `main` of the judge of a primary/backup store.
-#[must_use]
 pub fn judge<D: Design>() -> ExitCode {
     judge::main(program::<D>(), STAGES)
 }

@@ -72,7 +72,6 @@ const STAGES: &[Stage<Operation>] = &[
 ];
 
 /// The `main` of the judge of a replicated store.
-#[must_use]
 pub fn judge<D: Design>() -> ExitCode {
     judge::main(program::<D>(), STAGES)
 }

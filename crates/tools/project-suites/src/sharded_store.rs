@@ -100,7 +100,6 @@ const STAGES: &[Stage<Operation>] = &[
 ];
 
 /// The `main` of the judge of a sharded store.
-#[must_use]
 pub fn judge<D: Design>() -> ExitCode {
     DESCRIBE_GROUP
         .get_or_init(|| |host, gid| Box::pin(async move { D::describe_group(&host, gid).await }));

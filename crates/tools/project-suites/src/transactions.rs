@@ -77,7 +77,6 @@ const STAGES: &[Stage<Transaction>] = &[
 ];
 
 /// The `main` of the judge of transactions.
-#[must_use]
 pub fn judge<D: Design>() -> ExitCode {
     judge::main(program::<D>(), STAGES)
 }

@@ -34,7 +34,6 @@ pub trait Design: 'static {
     ///
     /// A view service of your own gets its requests through [`Host::serve`], like any server.
     /// [`Pinger`] and [`ViewClient`] do not work with it.
-    #[must_use]
     fn run_view_service(host: Host) -> impl Future<Output = anyhow::Result<()>> + Send {
         async move {
             let options = NodeOptions {
@@ -66,7 +65,6 @@ pub fn program<D: Design>() -> Program<Operation> {
 }
 
 /// The `main` of a program that runs the design as real processes, with a shell.
-#[must_use]
 pub fn run<D: Design>() -> ExitCode {
     processes::main(&program::<D>(), &key_value::COMMANDS)
 }

@@ -44,7 +44,6 @@ pub fn program<D: Design>() -> Program<Operation> {
 }
 
 /// The `main` of a program that runs the design as real processes, with a shell.
-#[must_use]
 pub fn run<D: Design>() -> ExitCode {
     processes::main(&program::<D>(), &key_value::COMMANDS)
 }

@@ -133,7 +133,6 @@ pub fn program<D: Design>() -> Program<Transaction> {
 }
 
 /// The `main` of a program that runs the design as real processes, with a shell.
-#[must_use]
 pub fn run<D: Design>() -> ExitCode {
     processes::main(&program::<D>(), &COMMANDS)
 }

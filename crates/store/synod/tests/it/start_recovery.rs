@@ -34,7 +34,8 @@ fn wait_until_caught_up(cluster: &Machines) {
     let committed = |row: &Value| row["replica"]["consensus"]["committed"].as_u64();
     wait_until("the replicas have caught up", || {
         let rows = json_lines(&cluster.run_ok("status --wait 1m -o json"));
-        rows.chunks_exact(3).all(|group| {
+        let (groups, _) = rows.as_chunks::<3>();
+        groups.iter().all(|group| {
             group
                 .iter()
                 .all(|row| committed(row).is_some() && committed(row) == committed(&group[0]))
