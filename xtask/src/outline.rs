@@ -38,7 +38,7 @@ impl Outline<'_> {
         let mut title: Option<&str> = None;
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.starts_with("#[")) {
             let item = line.trim_start_matches("pub(crate) ").trim_start_matches("pub ");
-            if let Some(name) = item.strip_prefix("mod ").and_then(|rest| rest.strip_suffix(';')) {
+            if let Some(name) = item.strip_circumfix("mod ", ';') {
                 if let Some(title) = title {
                     self.stage = title.to_owned();
                 }

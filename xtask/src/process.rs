@@ -221,7 +221,7 @@ fn spawn_reader(pipe: Option<impl Read + Send + 'static>, kept_bytes: usize) -> 
         {
             bytes.drain(..bytes.len() - kept_bytes);
         }
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy_owned(bytes)
     }))
 }
 

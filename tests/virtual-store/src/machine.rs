@@ -2,7 +2,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    convert::Infallible,
     fmt,
     rc::Rc,
     sync::{
@@ -220,7 +219,7 @@ impl Machine {
 
     /// Keeps requiring that the node is not ready as a learner of a set that has no use for one. It is a
     /// learner so briefly that the operator rarely acts at that moment.
-    pub async fn check_votes_when_ready(&self) -> Infallible {
+    pub async fn check_votes_when_ready(&self) -> ! {
         loop {
             sleep(PROBE_INTERVAL).await;
             let probe = Probe::ask(&self.network, &self.addr, &Hosted::ByRegistry).await;

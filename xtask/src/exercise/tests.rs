@@ -1,5 +1,7 @@
 //! The exercise of a small crate, from its start to its handout.
 
+use std::assert_matches;
+
 use tempfile::TempDir;
 
 use super::*;
@@ -192,6 +194,6 @@ fn missing_file_to_read_is_found() -> Result<()> {
     let Repository { folder: _folder, workspace, .. } = repository()?;
     let manifest = workspace.root.join(MANIFEST);
     fs::write(&manifest, fs::read_to_string(&manifest)? + "read = ['lib.rs', 'gone.rs']\n")?;
-    assert!(matches!(&findings(&workspace)?[..], [only] if only.contains("src/gone.rs")));
+    assert_matches!(&findings(&workspace)?[..], [only] if only.contains("src/gone.rs"));
     Ok(())
 }

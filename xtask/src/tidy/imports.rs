@@ -48,7 +48,7 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
 fn read_modules(files: &[(String, String)]) -> Modules<'_> {
     let mut modules = BTreeMap::new();
     for (path, text) in files {
-        let source = path.strip_prefix("crates/").and_then(|path| path.strip_suffix(".rs"));
+        let source = path.strip_circumfix("crates/", ".rs");
         let Some((folder, file)) = source.and_then(|path| path.split_once("/src/")) else {
             continue;
         };

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     io,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -136,7 +135,7 @@ impl CallError {
 
 /// The error of a client operation, after all retries. `R` is the service's own refusal type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ClientError<R = Infallible> {
+pub enum ClientError<R = !> {
     /// The operation may have been applied. Calling again would be a new operation.
     #[error("outcome unknown: no reply before the timeout")]
     OutcomeUnknown,

@@ -1,6 +1,6 @@
 //! Multi-key operations and scans on the state machine.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use bytes::Bytes;
 use kvpaxos::{
@@ -64,8 +64,9 @@ fn get_many_result_size_is_limited() {
         store.apply(Command::Put(b(key), third_of_limit.clone()));
     }
     store.apply(Command::Put(b("d"), b("")));
-    assert!(
-        matches!(get_many(&store, &["a", "b", "c", "d"]), QueryResult::Many(all) if all.len() == 4),
+    assert_matches!(
+        get_many(&store, &["a", "b", "c", "d"]),
+        QueryResult::Many(all) if all.len() == 4,
         "the values are exactly at the limit"
     );
     store.apply(Command::Put(b("d"), b("x")));

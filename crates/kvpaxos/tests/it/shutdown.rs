@@ -1,6 +1,6 @@
 //! Shutdown and restart of servers.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::{Command, Error};
@@ -56,7 +56,7 @@ async fn shutdown_fails_all_pending_requests() {
     }
 
     // The inbox is FIFO, so this reply shows that all commands have reached the core.
-    assert!(matches!(handle.request(None, Request::Status).await, Ok(Reply::Status(_))));
+    assert_matches!(handle.request(None, Request::Status).await, Ok(Reply::Status(_)));
     let waiting = submits.iter().filter(|submit| !submit.is_finished()).count();
     assert_eq!(waiting, 100);
 
@@ -68,7 +68,7 @@ async fn shutdown_fails_all_pending_requests() {
     let elapsed = start.elapsed();
     for client in clients {
         let error = client.await.expect("no panic").expect_err("nothing was committed");
-        assert!(matches!(error, Error::OutcomeUnknown | Error::Unreachable(_)), "{error}");
+        assert_matches!(error, Error::OutcomeUnknown | Error::Unreachable(_));
     }
     assert!(elapsed < Duration::from_secs(1), "shutdown took {elapsed:?}");
 }

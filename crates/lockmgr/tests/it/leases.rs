@@ -1,7 +1,7 @@
 //! Tests of the lease rules in `leader.rs`, on a single replica. An entry that the leader
 //! proposes is logged only when the test submits it.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use lockmgr::{
     Command, LockScheduler, LockStateMachine, Locker, LockerOptions, Policy, Refusal, Reply, Token,
@@ -286,8 +286,9 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
     assert_eq!(Codec::decode(&reply), RENEWED);
 
     machine.apply(new_epoch);
-    assert!(
-        matches!(step(&machine, renewal(&machine)), Some(Action::Reject(_))),
+    assert_matches!(
+        step(&machine, renewal(&machine)),
+        Some(Action::Reject(_)),
         "the other leader's expiries would take effect"
     );
     assert!(

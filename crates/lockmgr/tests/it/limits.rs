@@ -1,6 +1,9 @@
 //! Invalid commands, full tables, long queues and long cycles.
 
-use std::time::{Duration, Instant};
+use std::{
+    assert_matches,
+    time::{Duration, Instant},
+};
 
 use lockmgr::{
     Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec,
@@ -79,7 +82,7 @@ fn invalid_commands_are_refused() {
 fn table_takes_larger_requests_than_the_service() {
     let command = acquire(1, 1, numbered_specs(MAX_LOCKS_PER_REQUEST + 1, 1, LockMode::X));
     assert_eq!(command.validate(), Err(InvalidCommand::LockList));
-    assert!(matches!(apply(&mut table_with_sessions(1), command), Reply::Granted(_)));
+    assert_matches!(apply(&mut table_with_sessions(1), command), Reply::Granted(_));
 }
 
 #[test]
@@ -93,14 +96,15 @@ fn full_table_refuses_requests_until_locker_closes() {
     assert_eq!(table.state().entry_count(), MAX_ENTRIES);
     let reply = apply(&mut table, acquire(1, 2, exclusive("k")));
     assert_eq!(reply, Reply::Refused(Refusal::TableFull(TableLimit::Entries)));
-    assert!(
-        matches!(apply(&mut table, acquire(2, 2, specs)), Reply::Granted(_)),
+    assert_matches!(
+        apply(&mut table, acquire(2, 2, specs)),
+        Reply::Granted(_),
         "held locks need no new entries"
     );
     apply(&mut table, Command::Close(Locker::session(2)));
-    assert!(matches!(apply(&mut table, OPEN), Reply::Opened(_)));
+    assert_matches!(apply(&mut table, OPEN), Reply::Opened(_));
     let reply = apply(&mut table, acquire(1, 3, exclusive("k")));
-    assert!(matches!(reply, Reply::Granted(grants) if grants[0].token.is_none()));
+    assert_matches!(reply, Reply::Granted(grants) if grants[0].token.is_none());
 }
 
 #[test]
@@ -177,7 +181,7 @@ fn mass_expiry_is_split_into_bounded_log_entries() {
     // One call fires at most 32,768 timers.
     for count in [32_768, 7_232] {
         let commands = timers.fire(table.state(), Time::ZERO.plus(MAX_DURATION));
-        assert!(matches!(&commands[..], [Command::Expire(lockers)] if lockers.len() == count));
+        assert_matches!(&commands[..], [Command::Expire(lockers)] if lockers.len() == count);
         assert!(protocol::codec::size(&commands) < paxosrsm::consensus::MAX_COMMAND_BYTES as u64);
     }
 }

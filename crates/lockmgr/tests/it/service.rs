@@ -1,6 +1,7 @@
 //! Three replicas and their clients, on an in-memory network with a paused clock.
 
 use std::{
+    assert_matches,
     cell::{Cell, RefCell},
     ops::Deref,
     sync::Arc,
@@ -138,7 +139,7 @@ async fn quorum_loss_blocks_renewals_but_keeps_locks() {
         cluster.faults.isolate(&follower.to_string());
     }
     a.timeout = 2 * LEASE;
-    assert!(matches!(a.renew().await, Err(Error::Unreachable(_))));
+    assert_matches!(a.renew().await, Err(Error::Unreachable(_)));
     assert_eq!((a.loss(), a.token(&"a".into())), (Some(LockLoss::Unconfirmed), None));
     cluster.faults.clear();
     sleep(2 * LEASE).await;
@@ -241,8 +242,8 @@ async fn failed_requests_are_cleaned_up_after_outage() {
         cluster.partition_replicas();
     });
     assert_eq!(waited, Err(Error::OutcomeUnknown), "a wait cannot be cancelled without a quorum");
-    assert!(matches!(b.release("b".into(), None).await, Err(Error::Unreachable(_))));
-    assert!(matches!(a.try_acquire(exclusive("c")).await, Err(Error::Unreachable(_))));
+    assert_matches!(b.release("b".into(), None).await, Err(Error::Unreachable(_)));
+    assert_matches!(a.try_acquire(exclusive("c")).await, Err(Error::Unreachable(_)));
     assert_eq!(a.release("a".into(), None).await, Err(Error::OutcomeUnknown));
     cluster.faults.clear();
     sleep(LEASE).await;
@@ -383,7 +384,7 @@ async fn hundreds_of_waiters_share_one_connection() {
                 sleep(SECOND / 20).await;
                 b.release("b".into(), None).await
             };
-            assert!(matches!(tokio::join!(wait, release), (Ok(Ok(_)), Ok(()))));
+            assert_matches!(tokio::join!(wait, release), (Ok(Ok(_)), Ok(())));
         } => {}
     }
 }

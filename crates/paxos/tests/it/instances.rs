@@ -1,6 +1,6 @@
 //! `Instances`, the interface of the 6.824 Paxos lab, on real files.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{assert_matches, collections::BTreeMap, time::Instant};
 
 use paxos::{
     Bytes, Config, Fate, FileStorage, Instances, MemoryStorage, NodeId, RequestError, Slot,
@@ -90,7 +90,7 @@ fn slots_are_decided_and_forgotten_across_restarts() {
     assert_eq!(group.running[&2].max(), Some(Slot(7)));
     assert_eq!(group.decided(7), "seven");
     assert_eq!(group.decided(0), "zero");
-    assert!(matches!(&group.decided(1)[..], b"a" | b"b" | b"c"));
+    assert_matches!(&group.decided(1)[..], b"a" | b"b" | b"c");
     assert_eq!(group.node(1).status(Slot(3)), Fate::Pending, "slot 3 was never started");
     assert!(group.running.values().all(|node| node.max() == Some(Slot(7))));
     group.node(1).start(Slot(7), "too late").unwrap();

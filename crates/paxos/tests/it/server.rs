@@ -1,6 +1,7 @@
 //! `server::start` with three nodes over TCP.
 
 use std::{
+    assert_matches,
     io::{self, Read},
     net::{SocketAddr, TcpListener},
     sync::{
@@ -133,23 +134,24 @@ fn requests_are_answered_and_emptied_storage_is_refused() {
             third.committed(&largest, None).await
         );
         handle.read(2).unwrap();
-        assert!(matches!(leader.next().await, Event::ReadReady { client: 2 }));
+        assert_matches!(leader.next().await, Event::ReadReady { client: 2 });
         handle.propose(vec![0; 64 << 20], 3).unwrap();
-        assert!(matches!(
+        assert_matches!(
             leader.next().await,
             Event::Failed { client: 3, error: RequestError::TooLarge }
-        ));
+        );
         third.handle.read(4).unwrap();
         let redirect = RequestError::NotLeader(Some(leader.id));
-        assert!(
-            matches!(third.next().await, Event::Failed { client: 4, error } if error == redirect)
+        assert_matches!(
+            third.next().await,
+            Event::Failed { client: 4, error } if error == redirect
         );
 
         third.stop().await;
         assert_eq!(third.handle.read(5), Err(Refused::Stopped(5)));
         let mut emptied = start(third.id, &addrs, &memory).await.unwrap();
-        assert!(matches!(emptied.recv().await, Err(Error::StorageLost)));
-        assert!(matches!(emptied.recv().await, Ok(None)));
+        assert_matches!(emptied.recv().await, Err(Error::StorageLost));
+        assert_matches!(emptied.recv().await, Ok(None));
 
         second.committed(&largest, None).await;
         handle.transfer_leadership(second.id);
@@ -182,7 +184,7 @@ fn stopping_leader_hands_over_and_a_removed_member_stops() {
             };
             assert!(membership.is_retired(node));
         }
-        assert!(matches!(other.recv().await, Err(Error::Removed)));
+        assert_matches!(other.recv().await, Err(Error::Removed));
     });
 }
 
@@ -218,7 +220,7 @@ fn one_call_replaces_the_own_leading_node_or_a_dead_one_at_its_address() {
         for handle in [&leader.handle, &second.handle] {
             handle.replace(leader.id, fourth.id, &address, TEST_TIMEOUT).await.unwrap();
         }
-        assert!(matches!(leader.recv().await, Err(Error::Removed)));
+        assert_matches!(leader.recv().await, Err(Error::Removed));
 
         third.stop().await;
         let address = addrs[usize::from(third.id.0) - 1].to_string();
@@ -316,7 +318,7 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
         second.stop().await;
 
         let mut third = start(third.id, &addrs, &storage).await.unwrap();
-        assert!(matches!(leader.next().await, Event::SnapshotRequested { by } if by == third.id));
+        assert_matches!(leader.next().await, Event::SnapshotRequested { by } if by == third.id);
         let sent = Arc::new(AtomicUsize::new(0));
         leader.handle.send_snapshot(third.id, index, CountingReader(sent.clone()).take(LEN as u64));
         wait_until(&|| sent.load(SeqCst) > 0).await;

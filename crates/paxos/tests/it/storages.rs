@@ -1,7 +1,7 @@
 //! `FileStorage` and `SnapshotFile` on real files.
 
 use std::{
-    fs,
+    assert_matches, fs,
     io::{self, ErrorKind, Read},
     ops::RangeInclusive,
     os::unix::fs::PermissionsExt,
@@ -81,7 +81,7 @@ fn idle_node_stops_when_its_directory_is_moved() {
             Ok(None) => std::thread::sleep(node.timeout().min(Duration::from_secs(30))),
         }
     };
-    assert!(matches!(error, Error::Storage(_)));
+    assert_matches!(error, Error::Storage(_));
     assert!(error.to_string().contains("was removed or replaced"), "{error}");
     assert!(node.poll().is_err());
 }

@@ -1,6 +1,6 @@
 //! One replica whose state machine needs a whole time slice for each call.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use paxos::core::Paxos;
@@ -65,9 +65,7 @@ fn queries_snapshots_and_digests_see_only_whole_entries() {
     node.submit(None, Request::Snapshot { covering: before });
     node.submit(None, Request::Digest);
     run_for(&mut node, 10);
-    assert!(
-        matches!(node.take_reply(query), Some(Reply::Done(it)) if it.bytes == 6_u64.to_bytes())
-    );
+    assert_matches!(node.take_reply(query), Some(Reply::Done(it)) if it.bytes == 6_u64.to_bytes());
     let Some(Output::Job(Job::Hash(index, _))) = node.outputs.pop() else { panic!("no digest") };
     let Some(Output::Job(Job::Save { upto, payload, .. })) = node.outputs.pop() else {
         panic!("no snapshot")

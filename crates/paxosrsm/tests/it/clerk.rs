@@ -1,5 +1,7 @@
 //! The clerk's handling of timeouts, redirects and expired sessions.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use protocol::NodeId;
 use simulator::assert_choice;
@@ -83,7 +85,7 @@ fn command_may_have_applied_exactly_if_an_attempt_had_an_unknown_outcome() {
             let (mut clerk, _) = registered_clerk();
             for result in [&first, &second] {
                 let next = clerk.on_result(result.clone());
-                assert!(matches!(next, NextStep::Retry(_)), "no retry after {result:?}: {next:?}");
+                assert_matches!(next, NextStep::Retry(_), "no retry after {result:?}: {next:?}");
             }
             let expected = is_first_unknown || is_second_unknown;
             assert_eq!(clerk.may_have_applied(), expected, "after {first:?} and then {second:?}");
@@ -178,7 +180,7 @@ fn expired_session_is_replaced_if_nothing_applied() {
     assert_eq!(client_and_seq(&next), None, "the clerk registers again");
     let next = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId::lowest(8)))));
     let sent = client_and_seq(&next);
-    assert!(matches!(sent, Some((8, 1..))), "the client and the number are {sent:?}");
+    assert_matches!(sent, Some((8, 1..)), "the client and the number are {sent:?}");
     assert_choice(sent == Some((8, 1)), "a command keeps its number in a new session");
 }
 
@@ -225,7 +227,7 @@ fn abandoned_seq_is_not_reused() {
     assert!(!clerk.query(Bytes::new()).request.is_command);
     clerk.abandon();
     let sent = client_and_seq(&clerk.submit(&Raw(Bytes::new())));
-    assert!(matches!(sent, Some((7, 3..))), "the client and the number are {sent:?}");
+    assert_matches!(sent, Some((7, 3..)), "the client and the number are {sent:?}");
     assert_choice(sent == Some((7, 3)), "a query takes no sequence number");
 }
 

@@ -1,6 +1,6 @@
 //! A group grows, shrinks and recovers through the calls of the README.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{assert_matches, collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
 use paxosrsm::{
@@ -73,10 +73,7 @@ async fn removal_that_would_cost_the_majority_names_the_dead_node() {
     servers.remove(&3).unwrap().crash().await.unwrap();
     sleep(client.timeout).await;
     let result = client.remove(NodeId(2)).await;
-    assert!(
-        matches!(&result, Err(MembershipError::Stalled(why)) if why.contains("n3")),
-        "{result:?}"
-    );
+    assert_matches!(&result, Err(MembershipError::Stalled(why)) if why.contains("n3"));
     client.remove(NodeId(3)).await.unwrap();
     assert_eq!(size(&client).await, (2, 0));
 }

@@ -1,5 +1,7 @@
 //! Node 3 of another group, which runs the same service, has the address of this group's node 3.
 
+use std::assert_matches;
+
 use paxosrsm::{Error, NodeId, Server};
 
 use super::service::{Group, Tally, members};
@@ -33,6 +35,6 @@ async fn client_of_a_server_without_a_cluster_id_writes_nowhere() {
     let mut group = Group::new();
     let other = start_other_group(&group).await;
     let result = group.start::<Tally>(1).await.client().submit(0).await;
-    assert!(matches!(result, Err(Error::Unreachable(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unreachable(_)));
     assert_eq!(other.client().query(()).await, Ok(0));
 }

@@ -1,5 +1,7 @@
 //! Queries: the check of the leadership, the read index of a follower, and the limit on result bytes per step.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use paxos::{Slot, core::Paxos};
 use protocol::{DurableCore, Lsn, NodeId, Time};
@@ -58,7 +60,7 @@ fn large_query_results_are_spread_over_steps() {
         node.run_until(node.now.max(node.durable_core.deadline().expect("a leader has a timer")));
         assert!(node.replies.len() <= 4, "{} MiB were answered in one step", node.replies.len());
         for (request_id, reply) in node.replies.drain(..) {
-            assert!(matches!(reply, Reply::Done(done) if done.bytes == word.to_bytes()));
+            assert_matches!(reply, Reply::Done(done) if done.bytes == word.to_bytes());
             answered.push(request_id);
         }
     }

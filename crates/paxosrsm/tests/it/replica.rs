@@ -1,6 +1,6 @@
 //! Requests and snapshots of a single replica, driven without I/O.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
@@ -45,7 +45,7 @@ fn call(node: &mut Node, request: Request<Never>) -> Option<Reply<Slot>> {
 
 #[track_caller]
 fn submit(node: &mut Node, command: &'static str) {
-    assert!(matches!(call(node, Request::command(command.into())), Some(Reply::Done(_))));
+    assert_matches!(call(node, Request::command(command.into())), Some(Reply::Done(_)));
 }
 
 /// Removes the replica's last output, and returns its snapshot if it is a `Job::Save`.
@@ -60,7 +60,7 @@ fn command_is_answered_only_after_it_is_committed() {
     let request_id = node.submit(None, Request::command("a".into()));
     assert_eq!(node.take_reply(request_id), None, "the log is not synced");
     node.sync();
-    assert!(matches!(node.take_reply(request_id), Some(Reply::Done(_))));
+    assert_matches!(node.take_reply(request_id), Some(Reply::Done(_)));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn duplicate_request_is_answered_without_log_record() {
     let command =
         Command::Execute { client: ClientId::lowest(1), seq: SeqNum(1), command: 7u64 }.to_bytes();
     let first = node.call(None, Request::command(command.clone()));
-    assert!(matches!(first, Some(Reply::Done(_))));
+    assert_matches!(first, Some(Reply::Done(_)));
     assert_eq!(node.call(None, Request::command(command)), first);
     assert_eq!(node.records.len(), 2);
 }
@@ -106,7 +106,7 @@ fn undecodable_committed_command_stops_replica() {
     node.run_until(Time::ZERO);
     assert_eq!(node.call(None, Request::query(Bytes::new())), None);
     assert_eq!(node.call(None, Request::Snapshot { covering: Slot(1) }), None);
-    assert!(matches!(node.outputs.last(), Some(Output::Stopped(Stop::Undecodable(Slot(1))))));
+    assert_matches!(node.outputs.last(), Some(Output::Stopped(Stop::Undecodable(Slot(1)))));
     assert_eq!(
         node.core().machine::<Sessions<CommandRecorder>>().unwrap().service().0.len(),
         1,
@@ -247,7 +247,7 @@ fn concurrent_digest_requests_are_all_answered() {
     for _ in 0..3 {
         assert_eq!(call(&mut node, Request::Digest), None);
     }
-    assert!(matches!(node.outputs[..], [Output::Job(Job::Hash(..)), ..]));
+    assert_matches!(node.outputs[..], [Output::Job(Job::Hash(..)), ..]);
     simulator::assert_choice(node.outputs.len() == 1, "concurrent digest requests share one job");
     let digest = paxosrsm::snapshot::Digest { applied: Slot(0), state_hash: 7 };
     for _ in 0..node.outputs.len() {
@@ -333,7 +333,7 @@ fn replica_keeps_serving_after_oversized_command() {
     assert_eq!(node.records.len(), 0, "nothing was logged");
     call(&mut node, Request::command(huge.slice(1..)));
     let reply = call(&mut node, Request::query(Bytes::new()));
-    assert!(matches!(reply, Some(Reply::Done(_))));
+    assert_matches!(reply, Some(Reply::Done(_)));
 }
 
 /// The threshold grows with the snapshot size, so a thousand commands cause about ten snapshots.

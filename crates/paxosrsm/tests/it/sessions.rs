@@ -1,5 +1,7 @@
 //! Deduplication, eviction and snapshots of the session table.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use protocol::SeqNum;
 
@@ -107,13 +109,13 @@ fn full_table_evicts_least_recently_used_session() {
     assert_eq!(sessions.len(), LIMIT - 1);
     register(&mut sessions);
     assert_eq!(sessions.len(), LIMIT);
-    assert!(matches!(execute(&mut sessions, clients[0], 1, "a"), Response::Done(_)));
+    assert_matches!(execute(&mut sessions, clients[0], 1, "a"), Response::Done(_));
     register(&mut sessions);
     assert_eq!(sessions.len(), LIMIT, "a session was evicted");
     // `clients[0]` was just active, so `clients[1]` was the least recently used.
     assert_eq!(execute(&mut sessions, clients[0], 2, "b"), Response::Done(2));
     assert_eq!(execute(&mut sessions, clients[1], 1, "c"), Response::Expired);
-    assert!(matches!(execute(&mut sessions, clients[2], 1, "d"), Response::Done(_)));
+    assert_matches!(execute(&mut sessions, clients[2], 1, "d"), Response::Done(_));
 }
 
 /// If an id were reissued, a retry of the evicted client could run in another client's session.

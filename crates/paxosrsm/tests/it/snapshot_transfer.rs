@@ -1,6 +1,6 @@
 //! Both ends of a snapshot transfer. The test plays the peers and the snapshot worker.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use paxos::{
@@ -184,7 +184,7 @@ impl Follower {
     fn snapshot_at(&mut self, index: u64) -> u64 {
         self.answer_fetch(Slot(0), Slot(index));
         self.0.call(None, Request::Snapshot { covering: Slot(index) });
-        assert!(matches!(self.take_last_job(), Some(Job::Save { .. })));
+        assert_matches!(self.take_last_job(), Some(Job::Save { .. }));
         self.report(JobResult::Saved { upto: Slot(index), size: TOTAL });
         self.floor()
     }
@@ -238,7 +238,7 @@ fn busy_peer_only_pauses_download() {
     node.offer_snapshot();
     chunks += (0..TOTAL).map(|_| node.round_trip()).sum::<usize>();
     assert_eq!(chunks as u64, TOTAL, "no chunk is sent twice");
-    assert!(matches!(node.take_last_job(), Some(Job::Verify { upto: UPTO, .. })));
+    assert_matches!(node.take_last_job(), Some(Job::Verify { upto: UPTO, .. }));
 }
 
 #[test]
@@ -251,14 +251,11 @@ fn damaged_snapshot_is_avoided() {
     node.offer_snapshot();
     node.offer_snapshot();
     let calls = node.take_chunk_calls();
-    assert!(
-        matches!(calls[..], [ChunkCall { peer: OTHER, offset: 0, .. }]),
-        "another peer is asked"
-    );
-    assert!(matches!(
+    assert_matches!(calls[..], [ChunkCall { peer: OTHER, offset: 0, .. }], "another peer is asked");
+    assert_matches!(
         report,
         Some(SentCall { to: LEADER, request: Request::SnapshotDamaged(UPTO), .. })
-    ));
+    );
 }
 
 #[test]
@@ -284,7 +281,7 @@ fn state_that_is_rebuilt_from_a_peers_log_is_saved_at_once() {
     assert_eq!(node.snapshot_at(UPTO.0), UPTO.0);
     let mut node = Follower::without_snapshot(node.0.records);
     node.answer_fetch(Slot(0), UPTO);
-    assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, .. })));
+    assert_matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, .. }));
 }
 
 #[test]
@@ -293,7 +290,7 @@ fn obsolete_download_is_discarded() {
     node.offer_snapshot();
     node.round_trip();
     node.answer_fetch(Slot(0), UPTO);
-    assert!(matches!(node.take_last_job(), Some(Job::Discard(UPTO))));
+    assert_matches!(node.take_last_job(), Some(Job::Discard(UPTO)));
 }
 
 #[test]
@@ -302,9 +299,9 @@ fn source_replaces_damaged_snapshot() {
     node.snapshot_at(5);
     node.snapshot_at(UPTO.0);
     node.0.call(Some(OTHER), Request::SnapshotDamaged(UPTO));
-    assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, keep: Slot(5), .. })));
+    assert_matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, keep: Slot(5), .. }));
     let reply = node.0.call(Some(OTHER), ChunkRequest { tag: UPTO, offset: 0 }.into());
-    assert!(matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. }))));
+    assert_matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. })));
     node.report(JobResult::Saved { upto: UPTO, size: TOTAL });
     node.serve_chunk(UPTO.0);
 }
@@ -342,7 +339,7 @@ fn log_is_kept_only_until_a_new_download_is_cheaper() {
 
     // A new hold for that snapshot would keep the core referring its peers to a file that is gone.
     let reply = node.0.call(Some(OTHER), ChunkRequest { tag: Slot(10), offset: 0 }.into());
-    assert!(matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. }))));
+    assert_matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. })));
 }
 
 #[test]
@@ -469,8 +466,9 @@ fn source_of_a_snapshot_is_asked_for_its_log_before_another_download_starts() {
     };
     assert_eq!(miss_the_source(), []);
     let calls = miss_the_source();
-    assert!(
-        matches!(calls[..], [ChunkCall { peer: OTHER, offset: 0, .. }]),
+    assert_matches!(
+        calls[..],
+        [ChunkCall { peer: OTHER, offset: 0, .. }],
         "the source stays silent"
     );
 }
@@ -484,7 +482,7 @@ fn snapshot_file_is_kept_for_downloading_peer() {
     node.snapshot_at(12);
     node.answer_fetch(Slot(0), Slot(14));
     node.0.call(None, Request::Snapshot { covering: Slot(14) });
-    assert!(matches!(node.take_last_job(), Some(Job::Save { keep: Slot(10), .. })));
+    assert_matches!(node.take_last_job(), Some(Job::Save { keep: Slot(10), .. }));
     node.report(JobResult::Saved { upto: Slot(14), size: TOTAL });
     node.serve_chunk(10);
 }

@@ -1,6 +1,6 @@
 //! How the clerk, the client's retry logic, handles lost replies, errors and view changes.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use protocol::{NodeId, SeqNum};
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
@@ -44,10 +44,10 @@ fn seq_of(next: NextStep) -> SeqNum {
 fn clerk_with_session() -> Clerk {
     let mut clerk = Clerk::new(1, 0);
     assert_eq!(clerk.submit(put()).target, Target::ViewService);
-    assert!(matches!(
+    assert_matches!(
         target(clerk.on_result(AttemptResult::View(view(1, 1)))),
         (Some(1), Some(Request::OpenSession(_)))
-    ));
+    );
     let opened =
         clerk.on_result(AttemptResult::Reply(ClientReply::SessionOpened(SessionId::lowest(7))));
     let (server, request) = target(opened);
@@ -119,7 +119,7 @@ fn expired_session_is_reopened_unless_outcome_unknown() {
     let mut clerk = clerk_with_session();
     clerk.submit(put());
     let next = clerk.on_result(AttemptResult::Error(RequestError::SessionExpired));
-    assert!(matches!(target(next), (Some(1), Some(Request::OpenSession(_)))));
+    assert_matches!(target(next), (Some(1), Some(Request::OpenSession(_))));
     let opened =
         clerk.on_result(AttemptResult::Reply(ClientReply::SessionOpened(SessionId::lowest(8))));
     assert_eq!(seq_of(opened), SeqNum(2));
@@ -134,7 +134,7 @@ fn expired_session_is_reopened_unless_outcome_unknown() {
     );
     // The next command opens a new session.
     let next = NextStep::Retry(clerk.submit(put()));
-    assert!(matches!(target(next), (Some(2), Some(Request::OpenSession(_)))));
+    assert_matches!(target(next), (Some(2), Some(Request::OpenSession(_))));
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn clerk_leaves_view_and_session_that_the_service_does_not_know() {
         let mut unanswered = clerk.clone();
         clerk.on_result(rejection);
         let next = target(clerk.on_result(AttemptResult::View(current.clone())));
-        assert!(matches!(next, (Some(2), Some(Request::OpenSession(_)))), "{next:?}");
+        assert_matches!(next, (Some(2), Some(Request::OpenSession(_))));
         unanswered.on_result(AttemptResult::NoReply);
         assert_eq!(unanswered.on_result(AttemptResult::View(current)), NextStep::OutcomeUnknown);
     }
@@ -199,15 +199,17 @@ fn busy_server_triggers_view_refresh() {
     clerk.submit(put());
     assert_eq!(target(clerk.on_result(AttemptResult::Error(RequestError::Busy))), VIEW_SERVICE);
     let next = clerk.on_result(AttemptResult::View(view(1, 1)));
-    assert!(
-        matches!(&next, NextStep::Retry(attempt) if attempt.delay > Duration::ZERO),
+    assert_matches!(
+        &next,
+        NextStep::Retry(attempt) if attempt.delay > Duration::ZERO,
         "with backoff"
     );
     assert_eq!(seq_of(next), SeqNum(2));
     assert_eq!(target(clerk.on_result(AttemptResult::Error(RequestError::Busy))), VIEW_SERVICE);
     let redirected = clerk.on_result(AttemptResult::View(view(2, 2)));
-    assert!(
-        matches!(&redirected, NextStep::Retry(attempt) if attempt.delay == Duration::ZERO),
+    assert_matches!(
+        &redirected,
+        NextStep::Retry(attempt) if attempt.delay == Duration::ZERO,
         "without backoff"
     );
     assert_eq!(target(redirected).0, Some(2));
@@ -220,8 +222,9 @@ fn known_primary_is_retried_without_view_service() {
     for _ in 0..3 {
         assert_eq!(target(clerk.on_result(AttemptResult::NoReply)), VIEW_SERVICE);
         let next = clerk.on_result(AttemptResult::Unreachable);
-        assert!(
-            matches!(&next, NextStep::Retry(attempt) if attempt.delay > Duration::ZERO),
+        assert_matches!(
+            &next,
+            NextStep::Retry(attempt) if attempt.delay > Duration::ZERO,
             "with backoff"
         );
         assert_eq!(seq_of(next), SeqNum(2));
@@ -285,7 +288,7 @@ fn clerk_with_append_in_flight() -> (Clerk, Request) {
     assert_eq!(first.target, Target::ViewService);
     let open =
         expect_request(clerk.on_result(AttemptResult::View(view_with_backup(2, 1, Some(2)))), 1);
-    assert!(matches!(open, Request::OpenSession(_)), "{open:?}");
+    assert_matches!(open, Request::OpenSession(_));
     let opened = AttemptResult::Reply(ClientReply::SessionOpened(SessionId::lowest(7)));
     let submit = expect_request(clerk.on_result(opened), 1);
     (clerk, submit)

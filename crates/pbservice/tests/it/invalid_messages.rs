@@ -1,6 +1,6 @@
 //! Malformed, oversized and forged messages over the network. They must not affect other clients.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use layer_suites::{TestCluster, b, wait_until};
@@ -180,20 +180,20 @@ async fn oversized_request_is_rejected_without_effect() {
         // Bypass the client's own size check. Session 1 belongs to the fixture's client.
         let submit = Submit { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
         let result = peers.call(NodeId(1), Request::Submit(submit)).await;
-        assert!(matches!(result, Ok(Reply::Client(Err(RequestError::TooLarge)))), "{result:?}");
+        assert_matches!(result, Ok(Reply::Client(Err(RequestError::TooLarge))));
     }
 
     // A request larger than a frame is not sent.
     let command = Command::Put(b("k"), bytes_of_len(MAX_CLIENT_FRAME));
     let submit = Submit { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
-    assert!(matches!(result, Err(CallError::TooLarge)), "{result:?}");
+    assert_matches!(result, Err(CallError::TooLarge));
 
     // A request for an unknown session has no effect either.
     let command = Command::Put(b("k"), b("v"));
     let submit = Submit { session: SessionId::lowest(77), seq: SeqNum(1), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
-    assert!(matches!(result, Ok(Reply::Client(Err(RequestError::SessionExpired)))), "{result:?}");
+    assert_matches!(result, Ok(Reply::Client(Err(RequestError::SessionExpired))));
 
     let after = fixture.cluster.pb_status(1).await;
     assert_eq!((after.bytes, after.sessions), (before.bytes, before.sessions));
@@ -227,8 +227,9 @@ async fn forged_forward_is_rejected() {
     // On the peer service, a client fails the handshake. n3 passes it, but is not the primary.
     let anonymous = fixture.connect_as_peer(None).call(n2, forged.clone()).await;
     let Err(CallError::NotConnected(Some(error))) = anonymous else { panic!("{anonymous:?}") };
-    assert!(
-        matches!(error.cause, handshake::HandshakeError::Refused(ConnectionRefusal::NotAMember)),
+    assert_matches!(
+        error.cause,
+        handshake::HandshakeError::Refused(ConnectionRefusal::NotAMember),
         "{error:?}"
     );
     let as_n3 = fixture.connect_as_peer(Some(3));

@@ -1,6 +1,6 @@
 //! End-to-end tests of clients and running servers under crashes and partitions.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use layer_suites::{Parts, TestCluster, VIEW_LABEL, b, wait_until};
@@ -52,7 +52,7 @@ async fn serve_through_view_changes(network: Arc<dyn Network>) {
     let mut early = cluster.pb_client(1);
     early.timeout = Duration::from_millis(100);
     let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
-    assert!(matches!(error, Error::Unreachable(_)), "{error}");
+    assert_matches!(error, Error::Unreachable(_));
     let text = "not applied: no responsible server was reachable: there is no primary yet";
     simulator::assert_choice(error.to_string() == text, &format!("the error is `{text}`"));
 

@@ -1,6 +1,6 @@
 //! Startup errors, shutdown, and takeover of a node id.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use layer_suites::{Parts, TestCluster, b, wait_until};
 use net::{Addr, Inbox, MemoryNetwork, Network, TcpNetwork};
@@ -43,7 +43,7 @@ async fn assert_no_leaks(network: Arc<dyn Network>) {
 
         client.timeout = Duration::from_millis(300);
         let error = client.put(b("k"), b("w")).await.expect_err("all servers are down");
-        assert!(matches!(error, Error::Unreachable(_) | Error::OutcomeUnknown), "{error}");
+        assert_matches!(error, Error::Unreachable(_) | Error::OutcomeUnknown);
 
         drop((client, cluster));
         wait_until("no task is left", async || alive_tasks() == before).await;
@@ -138,7 +138,7 @@ async fn invalid_config_fails_to_open() {
     let error = open_error(Config::new(NodeId(1), "a".repeat(257)), &Addr::any()).await;
     assert!(error.to_string().contains("the address has 257 bytes"), "{error}");
     let error = open_error(Config::new(NodeId(1), ""), &cluster.view_addr()).await;
-    assert!(matches!(error, OpenError::Listen { .. }), "{error}");
+    assert_matches!(error, OpenError::Listen { .. });
 }
 
 #[tokio::test(start_paused = true)]

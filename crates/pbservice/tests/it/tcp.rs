@@ -1,6 +1,7 @@
 //! Scenarios over TCP in real time. Timing assertions use medians or wide margins.
 
 use std::{
+    assert_matches,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -75,7 +76,7 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     let get = |key| Request::Get(Get { key });
     // Connect before the link becomes slow.
     let before = direct.call(NodeId(1), get(key.clone())).await;
-    assert!(matches!(before, Ok(Reply::Client(Ok(ClientReply::Value(Some(_)))))), "{before:?}");
+    assert_matches!(before, Ok(Reply::Client(Ok(ClientReply::Value(Some(_))))));
 
     for client in ["c1", "direct"] {
         cluster.faults.delay(client, "n1", Duration::from_secs(4));
@@ -96,7 +97,7 @@ async fn delayed_get_to_old_primary_is_not_stale() {
 
     // The regular client retries at the new primary, before or after the second put.
     let (seen, mut client1) = client1_get.await.expect("no panic");
-    assert!(matches!(&seen, Ok(Some(value)) if value == "1" || value == "111"), "{seen:?}");
+    assert_matches!(&seen, Ok(Some(value)) if value == "1" || value == "111");
     assert_eq!(client1.get(&key).await, Ok(Some(b("111"))));
 
     // The direct get reaches the old primary, which must reject it.

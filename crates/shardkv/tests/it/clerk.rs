@@ -1,7 +1,7 @@
 //! The clerk's handling of stale maps, migrations, leader changes and timeouts. A key's first digit
 //! is its shard.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::MAX_VALUE;
@@ -142,7 +142,7 @@ fn stale_map_is_refreshed_and_lagging_group_bypassed() {
     let (mut pending, step) = clerk.submit(put("0a"));
     let attempt = expect_send(step);
     let step = clerk.on_result(&mut pending, wrong_group(2, 0));
-    assert!(matches!(step, Step::FetchMap { newer_than: ConfigNum(1), .. }), "{step:?}");
+    assert_matches!(step, Step::FetchMap { newer_than: ConfigNum(1), .. });
     clerk.update_map(second_map());
     let next = expect_send(clerk.step(&mut pending));
     assert_eq!((next.gid, &next.bytes), (Gid(2), &attempt.bytes));
@@ -220,7 +220,7 @@ fn unreachable_group_causes_refresh_of_map() {
         tried == [21, 21, 22, 22, 23, 23],
         "a clerk first tries each replica twice",
     );
-    assert!(matches!(step, Step::FetchMap { newer_than: ConfigNum(2), .. }), "{step:?}");
+    assert_matches!(step, Step::FetchMap { newer_than: ConfigNum(2), .. });
     assert!(!pending.may_have_applied());
 }
 

@@ -1,6 +1,6 @@
 //! End-to-end tests with real servers and log files.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use layer_suites::{Layer, Parts, TestCluster, b};
@@ -90,7 +90,7 @@ async fn data_survives_restart_of_all_groups() {
     }
     let mut reader = cluster.shard_client(2);
     reader.timeout = Duration::from_millis(300);
-    assert!(matches!(reader.get(b("k1")).await, Err(Error::Unreachable(_))));
+    assert_matches!(reader.get(b("k1")).await, Err(Error::Unreachable(_)));
 
     for node in nodes {
         cluster.start(node).await;

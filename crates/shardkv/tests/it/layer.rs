@@ -2,6 +2,8 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use layer_suites::direct::joining;
 use paxosrsm::{ClientId, SeqNum, StateMachine, memory::Overhead, state_machine::encode};
@@ -245,7 +247,7 @@ fn check_is_asked_only_for_a_new_write() {
     assert_eq!(held_back(group, id(1, 2), "0k"), Ok(written(1)));
     assert_eq!(held_back(group, id(1, 1), "0k"), Ok(Response::Closed));
     assert_eq!(held_back(group, RequestId::NONE, "0k"), Ok(Response::Refused));
-    assert!(matches!(held_back(group, id(1, 3), "1k"), Ok(Response::WrongGroup(_))));
+    assert_matches!(held_back(group, id(1, 3), "1k"), Ok(Response::WrongGroup(_)));
     group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     assert_eq!(held_back(group, id(1, 3), "0k"), Ok(Response::ClientExpired));
     let limit = shardkv::Limits::DEFAULT.max_responses as u64;

@@ -1,6 +1,6 @@
 //! The requests that a migrator sends, and its handling of replies.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use protocol::Time;
 use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
@@ -337,8 +337,9 @@ fn pull_restarts_when_old_owner_has_new_members() {
     let (lost, _) = only(poll_behind(&mut migrator, &migrations, (3, members(1))));
     assert_eq!(poll_behind(&mut migrator, &migrations, (4, members(9))), [], "the pull goes on");
     let (_, request) = only(fetches(poll(&mut migrator, &migrations)));
-    assert!(
-        matches!(request, MigratorRequest::RemoteQuery { members: addrs, .. } if addrs == members(9))
+    assert_matches!(
+        request,
+        MigratorRequest::RemoteQuery { members: addrs, .. } if addrs == members(9)
     );
     assert_eq!(migrator.on_reply(NOW, lost, chunk_reply(caught_up_chunk())), []);
 }
@@ -350,7 +351,7 @@ fn new_members_are_reported_at_next_poll() {
     let new = Members { identity: IDENTITY, number: 1, addrs: members(9) };
     migrator.set_members(new.clone());
     let (_, request) = only(poll(&mut migrator, &PendingMigrations::default()));
-    assert!(matches!(request, MigratorRequest::Report(report) if report.members == new));
+    assert_matches!(request, MigratorRequest::Report(report) if report.members == new);
     migrator.set_members(new);
     assert_eq!(poll(&mut migrator, &PendingMigrations::default()), []);
 }

@@ -2,6 +2,8 @@
 //!
 //! `Harness::new(2, &[1, 2])` is at configuration 1, with shard 0 at group 1 and shard 1 at group 2.
 
+use std::assert_matches;
+
 use layer_suites::direct::{drive, joining};
 use paxosrsm::StateMachine;
 use shardkv::{
@@ -171,8 +173,9 @@ fn copy_does_not_get_past_the_changes_before_the_freeze() {
     let mut harness = moving_from_1_to_2();
     for _ in 0..2 {
         let next = harness.copy_chunk().next;
-        assert!(
-            matches!(next, TransferCursor::Changes { .. }),
+        assert_matches!(
+            next,
+            TransferCursor::Changes { .. },
             "a write after {next:?} would be lost"
         );
     }

@@ -2,6 +2,8 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::{
@@ -91,7 +93,7 @@ fn request_to_wrong_group_changes_nothing() {
     for key in ["1k", "3k"] {
         assert_eq!(write(&mut group, id(1, 1), put(key, "x")), wrong_group(1), "{key}");
         simulator::assert_same!(group, before, "the write of {key} has changed the group");
-        assert!(matches!(group.query(Query::Get(b(key))), QueryResult::WrongGroup(_)));
+        assert_matches!(group.query(Query::Get(b(key))), QueryResult::WrongGroup(_));
     }
     assert_eq!(write(&mut group, id(1, 1), append("0k", "a")), written(1));
     let mut unconfigured = Group::new(Gid(1));

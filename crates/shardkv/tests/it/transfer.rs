@@ -2,6 +2,8 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::{Service, StateMachine};
@@ -142,7 +144,7 @@ fn sessions_move_in_several_chunks() {
     harness.begin_migration(0);
     assert!(harness.step_migration(Gid(2)));
     for _ in 0..2 {
-        assert!(matches!(harness.copy_chunk().next, TransferCursor::Sessions(1..)));
+        assert_matches!(harness.copy_chunk().next, TransferCursor::Sessions(1..));
     }
     harness.finish_migrations();
     send_all(harness.group(2));
@@ -152,7 +154,7 @@ fn sessions_move_in_several_chunks() {
 #[track_caller]
 fn write_all(group: &mut Group, ops: impl IntoIterator<Item = Op>) {
     for (seq, op) in (1..).zip(ops) {
-        assert!(matches!(group.apply(write_command(id(9, seq), seq, op)), Response::Done(_)));
+        assert_matches!(group.apply(write_command(id(9, seq), seq, op)), Response::Done(_));
     }
 }
 
@@ -243,7 +245,7 @@ fn last_changes_move_in_several_chunks_before_the_sessions() {
     let freeze = MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) };
     harness.group(1).apply(Command::Migrator(freeze));
     let next = harness.copy_chunk().next;
-    assert!(matches!(next, TransferCursor::Changes { .. }), "changes are left behind at {next:?}");
+    assert_matches!(next, TransferCursor::Changes { .. }, "changes are left behind at {next:?}");
     harness.finish_migrations();
     assert!(value(harness.group(2), "0c").is_some());
 }
@@ -432,7 +434,7 @@ fn replayed_migration_commands_change_nothing() {
     for (gid, command) in sent {
         let name = describe_command(&command);
         let response = harness.group(gid).apply(command);
-        assert!(matches!(response, Response::Ok | Response::Refused), "{name}: {response:?}");
+        assert_matches!(response, Response::Ok | Response::Refused, "{name}: {response:?}");
         simulator::assert_same!(harness.groups, before, "{name} has changed group {gid} again");
     }
     assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
@@ -454,8 +456,9 @@ fn migrators_install_configuration_and_free_old_copies() {
     }
     assert!(harness.groups.values().all(|group| group.former().count() == 0));
     let result = harness.master.query(shardmaster::Query::Overview);
-    assert!(
-        matches!(result, shardmaster::QueryResult::Overview(status) if status.is_installed(map.num))
+    assert_matches!(
+        result,
+        shardmaster::QueryResult::Overview(status) if status.is_installed(map.num)
     );
 }
 

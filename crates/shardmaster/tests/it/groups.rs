@@ -1,6 +1,6 @@
 //! Groups without identities join, follow the configurations and leave, through [`Client`] alone.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, MemoryNetwork, Network, RunningNode};
 use paxosrsm::{NodeAddrs, Server, Service};
@@ -139,7 +139,7 @@ fn calls_with_an_identity_do_not_count_for_a_group_that_has_none() {
 
     let query =
         Query::NextConfig { gid: Gid(1), current: ConfigNum(0), identity: IDENTITY, membership: 0 };
-    assert!(matches!(master.query(query), QueryResult::NextConfig(None, _)));
+    assert_matches!(master.query(query), QueryResult::NextConfig(None, _));
 
     fixture::report(&mut master, 1, num.0, &[]);
     let installed = master.query(Query::Installed(vec![(Gid(1), num)]));

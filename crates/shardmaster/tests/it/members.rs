@@ -1,5 +1,7 @@
 //! Reports of a group's new members.
 
+use std::assert_matches;
+
 use paxosrsm::Service;
 use shardmaster::{
     Change, Command, ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupReport, Members, Query,
@@ -72,7 +74,7 @@ fn outdated_replicas_get_no_configuration_and_report_no_progress() {
         let current = ConfigNum(1);
         let identity = IDENTITY;
         let result = master.query(Query::NextConfig { gid, current, identity, membership });
-        assert!(matches!(result, QueryResult::NextConfig(map, _) if map.is_some() == gets_one));
+        assert_matches!(result, QueryResult::NextConfig(map, _) if map.is_some() == gets_one);
     }
 }
 

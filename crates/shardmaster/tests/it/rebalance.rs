@@ -3,6 +3,8 @@
 //! An imbalance must last 3 ticks before shards move, and a shard may move back after 30 ticks.
 //! `report` takes a group id, its installed configuration number, and pairs of shard id and load.
 
+use std::assert_matches;
+
 use paxosrsm::Service;
 use protocol::Gid;
 
@@ -100,7 +102,7 @@ fn rebalance_avoids_reverse_and_useless_moves() {
     );
 
     advance(&mut master, 30);
-    assert!(matches!(apply(&mut master, Change::Rebalance), Response::Changed(_)));
+    assert_matches!(apply(&mut master, Change::Rebalance), Response::Changed(_));
 
     // Moving a single hot shard would only move the imbalance.
     let mut master = imbalanced_master();
@@ -128,7 +130,7 @@ fn missing_report_blocks_rebalance() {
         no_rebalance(NoRebalance::NoRecentReport(Gid(2)))
     );
     report(&mut master, 2, 1, &[]);
-    assert!(matches!(apply(&mut master, Change::Rebalance), Response::Changed(_)));
+    assert_matches!(apply(&mut master, Change::Rebalance), Response::Changed(_));
 }
 
 #[test]

@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    convert::Infallible,
     io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -55,7 +54,7 @@ impl Router {
     }
 
     /// Routes the connections of `listener`.
-    pub(crate) async fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>) -> Infallible {
+    pub(crate) async fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>) -> ! {
         let mut handshakes = VecDeque::new();
         loop {
             let Ok(stream) = listener.accept().await else {

@@ -6,7 +6,7 @@
 //! the rest, a thread watches the resident memory until the data is loaded. Loading keeps the runtime's
 //! thread busy, so a task could not do that.
 
-use std::{collections::BTreeMap, convert::Infallible, fs, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use cluster::{
@@ -34,7 +34,7 @@ const TOLERANCE_DIVISOR: u64 = 4;
 const SMALL_FILES_DIVISOR: u64 = 16;
 
 /// Watches the memory until it is dropped.
-pub(crate) struct LoadGuard(Option<Sender<Infallible>>);
+pub(crate) struct LoadGuard(Option<Sender<!>>);
 
 impl LoadGuard {
     /// Begins to watch a process that may use `limit` bytes, and is about to load the directory `data`.

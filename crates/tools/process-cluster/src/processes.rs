@@ -399,7 +399,7 @@ impl Processes {
     #[must_use]
     pub fn log(&self, node: NodeId) -> String {
         let bytes = std::fs::read(self.data_dir(node).with_extension("log")).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy_owned(bytes)
     }
 
     /// Returns the nodes that were started and not killed.

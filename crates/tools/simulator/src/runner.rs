@@ -125,7 +125,7 @@ pub fn run_test(test: &str, variable: &str, value: &str) -> TestRun {
         .env("RUST_BACKTRACE", "0");
     let output = command.output().expect("the test program starts");
 
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let printed = String::from_utf8_lossy_owned([output.stdout, output.stderr].concat());
     assert!(printed.contains("running 1 test\n"), "there is no test {test}:\n{printed}");
     TestRun { has_passed: output.status.success(), printed }
 }

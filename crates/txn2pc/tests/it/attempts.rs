@@ -1,6 +1,8 @@
 //! Coordinators against in-memory groups: late requests, reused ids and the time of acknowledgment.
 //! A key's first digit is its shard.
 
+use std::assert_matches;
+
 use layer_suites::b;
 use shardkv::task::Task;
 use txn2pc::{
@@ -69,7 +71,7 @@ fn late_requests_do_not_affect_next_attempt() {
     let refused = MiniTransaction { compares: vec![(b("0a"), Compare::Exists)], ..append("first") };
     let (late, first) = attempt(&mut harness, 1, refused, &[]);
     let (_, second) = attempt(&mut harness, 2, append("second"), &late);
-    assert!(matches!((first, second), (Outcome::Aborted(_), Outcome::Committed(_))));
+    assert_matches!((first, second), (Outcome::Aborted(_), Outcome::Committed(_)));
     assert_unlocked_with_value(&harness, "second");
 }
 
@@ -103,7 +105,7 @@ fn reused_transaction_id_returns_original_outcome() {
     let (_, again) = attempt(&mut harness, 1, append("again"), &[]);
     assert!(matches!(first, Outcome::Committed(_)) && first == again, "{first:?} {again:?}");
     let (_, single_group) = attempt(&mut harness, 1, on_each_key(&["0a"], Op::Delete), &[]);
-    assert!(matches!(single_group, Outcome::Committed(_)), "{single_group:?}");
+    assert_matches!(single_group, Outcome::Committed(_));
     assert_unlocked_with_value(&harness, "first");
 }
 

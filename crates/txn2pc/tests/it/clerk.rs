@@ -2,6 +2,8 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
+use std::assert_matches;
+
 use layer_suites::{
     b,
     direct::clerk::{clerk, expect_send, first_map, replied, second_map},
@@ -109,7 +111,7 @@ fn blocked_command_is_retried_after_backoff() {
     assert_eq!((next.to, &next.bytes), (attempt.to, &attempt.bytes));
     assert!(!next.delay.is_zero());
     let next = expect_send(clerk.on_result(&mut pending, replied(&Response::SessionFull)));
-    assert!(matches!(Codec::decode(&next.bytes), Some(shardkv::Command::Close(_))));
+    assert_matches!(Codec::decode(&next.bytes), Some(shardkv::Command::Close(_)));
 }
 
 #[test]

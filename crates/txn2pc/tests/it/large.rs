@@ -1,6 +1,7 @@
 //! Transactions with many keys, and reads in bulk, in virtual time.
 
 use std::{
+    assert_matches,
     cell::Cell,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
@@ -168,7 +169,7 @@ fn largest_statuses_and_intents_fit_into_an_install() {
         exec(group, id(size, 1), on_each(&[b("k")], &[Op::Put(vec![0; size as usize].into())]));
         exec(group, id(size, 2), on_each(&vec![b("k"); MAX_OPERATIONS], &[Op::Get]))
     };
-    assert!(matches!(get_many_times(27, group), Response::Outcome(Outcome::Committed(_))));
+    assert_matches!(get_many_times(27, group), Response::Outcome(Outcome::Committed(_)));
     let too_large = Response::Outcome(Outcome::Aborted(AbortReason::TooLarge));
     assert!(get_many_times(28, group) == too_large);
 
@@ -177,8 +178,9 @@ fn largest_statuses_and_intents_fit_into_an_install() {
     let txn2pc::Command::Prepare { leader_time, .. } = &mut prepare else { unreachable!() };
     *leader_time = Some(Timestamp(1));
     let response = group.apply(prepare);
-    assert!(
-        matches!(response, Response::Votes(votes) if matches!(votes[..], [(_, Vote::Yes(_)), ..]))
+    assert_matches!(
+        response,
+        Response::Votes(votes) if matches!(votes[..], [(_, Vote::Yes(_)), ..])
     );
 
     let mut items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);

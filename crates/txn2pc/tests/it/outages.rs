@@ -1,6 +1,8 @@
 //! Groups that are unreachable for a long time. With the `Harness`, a key's first digit is its
 //! shard.
 
+use std::assert_matches;
+
 use futures_util::FutureExt;
 use layer_suites::{
     Layer, TestCluster, b,
@@ -150,7 +152,7 @@ async fn status_is_unavailable_while_participants_are_away() {
     tokio::time::pause();
     for handle in &handles {
         for result in [client.status(handle).await, client.resolve(handle).await] {
-            assert!(matches!(result, Err(Error::StatusUnavailable { .. })), "{result:?}");
+            assert_matches!(result, Err(Error::StatusUnavailable { .. }));
         }
     }
 }
@@ -180,7 +182,7 @@ async fn new_client_waits_for_shardmaster_until_its_timeout() {
     tokio::time::pause();
     let started = Instant::now();
     let result = client.get_many(vec![b("k")]).await;
-    assert!(matches!(result, Err(Error::Store(shardkv::Error::Unreachable(_)))), "{result:?}");
+    assert_matches!(result, Err(Error::Store(shardkv::Error::Unreachable(_))));
     assert_eq!(started.elapsed().as_secs(), client.timeout.as_secs());
 }
 

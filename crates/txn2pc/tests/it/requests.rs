@@ -1,6 +1,6 @@
 //! Single requests to real servers: updates of one key, blocked reads and batches of decisions.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
 use layer_suites::{Layer, SHARDS, TestCluster, b};
@@ -48,7 +48,7 @@ async fn update_that_reaches_no_replica_is_not_applied() {
     cluster.stop_all().await;
     tokio::time::pause();
     let result = client.update(b("k"), Vec::new(), vec![Op::Delete]).await;
-    assert!(matches!(result, Err(shardkv::Error::Unreachable(_))), "{result:?}");
+    assert_matches!(result, Err(shardkv::Error::Unreachable(_)));
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use bytes::Bytes;
 use layer_suites::b;
@@ -162,7 +162,7 @@ fn request_to_wrong_group_changes_nothing() {
         assert_eq!(exec(&mut group, id(1, 1), body(&ops)), wrong_group(1), "{keys:?}");
         simulator::assert_same!(group, before, "the write of {keys:?} has changed the group");
         let keys = keys.map(b).to_vec();
-        assert!(matches!(group.query(Query::Read(keys)), QueryResult::WrongGroup(_)));
+        assert_matches!(group.query(Query::Read(keys)), QueryResult::WrongGroup(_));
     }
     assert_eq!(
         exec(&mut group, id(1, 1), append("0k", "a")),
@@ -291,7 +291,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
         assert_eq!(group.apply(command), Response::Refused, "case {index}");
         simulator::assert_same!(group, before, "case {index} has changed the group");
     }
-    assert!(matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_)));
+    assert_matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_));
 
     let mut harness = Harness::with_scheme(Scheme::HashTag, 512, &[1]);
     let mut group = harness.groups.remove(&Gid(1)).expect("group 1");
@@ -444,7 +444,7 @@ fn group_with_full_session() -> Participant {
     let full = 2 + shardkv::Limits::DEFAULT.max_responses as u64;
     let later = |seq| exec_command(id(1, seq), 1, MiniTransaction::single(b("0k"), Op::Get));
     for seq in 3..=full {
-        assert!(matches!(group.apply(later(seq)), Response::Outcome(_)));
+        assert_matches!(group.apply(later(seq)), Response::Outcome(_));
     }
     assert_eq!(group.apply(later(full + 1)), Response::SessionFull);
     group

@@ -1,6 +1,6 @@
 //! Evaluation of compares and operations.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use bytes::Bytes;
 use layer_suites::b;
@@ -41,8 +41,9 @@ fn compares_are_evaluated_before_operations() {
     ] {
         assert!(planned(&[(key, holds)], &[("a", Op::Delete)]).is_ok());
         let failed = planned(&[(key, fails)], &[("a", Op::Delete)]);
-        assert!(
-            matches!(failed, Err(AbortReason::CompareFailed { key: failed_key, .. }) if failed_key == b(key))
+        assert_matches!(
+            failed,
+            Err(AbortReason::CompareFailed { key: failed_key, .. }) if failed_key == b(key)
         );
     }
 }

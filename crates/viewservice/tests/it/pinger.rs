@@ -1,6 +1,6 @@
 //! The pinger's scheduling of joins and pings.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use protocol::{CallId, NodeId, Time};
 use viewservice::{
@@ -25,7 +25,7 @@ fn poll(pinger: &mut Pinger, now: Time) -> Option<Request> {
 fn joined_pinger(inherited: Vec<Incarnation>) -> Pinger {
     let mut pinger = Pinger::new(NodeId(2), "host2".to_owned(), inherited);
     assert_eq!(pinger.deadline(), Time::ZERO, "the first call is due immediately");
-    assert!(matches!(poll(&mut pinger, Time::ZERO), Some(Request::Join(_))));
+    assert_matches!(poll(&mut pinger, Time::ZERO), Some(Request::Join(_)));
     pinger.on_sent(CallId(1));
     assert_eq!(
         pinger.on_reply(Time::ZERO, CallId(1), join_reply(7)),
@@ -128,7 +128,7 @@ fn only_first_join_reply_sets_incarnation() {
         rejected.on_reply(at(1), CallId(1), in_use),
         PingerEvent::Error(RequestError::NodeIdInUse)
     );
-    assert!(matches!(poll(&mut rejected, at(100)), Some(Request::Join(_))), "the join is retried");
+    assert_matches!(poll(&mut rejected, at(100)), Some(Request::Join(_)), "the join is retried");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn view_member_stops_reporting_inherited_incarnations() {
 fn server_joins_again_if_it_is_offered_one_of_its_earlier_incarnations() {
     let mut pinger = Pinger::new(NodeId(2), "host2".to_owned(), vec![Incarnation(3)]);
     for (offered, event) in [(3, PingerEvent::Ignored), (4, PingerEvent::Joined(Incarnation(4)))] {
-        assert!(matches!(poll(&mut pinger, Time::ZERO), Some(Request::Join(_))));
+        assert_matches!(poll(&mut pinger, Time::ZERO), Some(Request::Join(_)));
         pinger.on_sent(CallId(offered));
         assert_eq!(pinger.on_reply(Time::ZERO, CallId(offered), join_reply(offered)), event);
     }

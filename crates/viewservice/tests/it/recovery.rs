@@ -5,6 +5,8 @@
 //! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. In a `Summary`, 0
 //! stands for no server. `Harness::pair()` starts in the acknowledged view 2, with primary 1 and backup 2.
 
+use std::assert_matches;
+
 use protocol::{Lsn, Time};
 use viewservice::{
     Incarnation, Ping, Record, RequestError, ViewNum, ViewRole, ViewService, ViewState,
@@ -236,7 +238,7 @@ fn truncated_log_recovers_full_state() {
     }
     assert!(harness.disk().len() <= 1_001, "{} records are kept", harness.disk().len());
     let (_, oldest) = &harness.disk()[0];
-    assert!(matches!(oldest, Record::Checkpoint(_)), "{oldest:?}");
+    assert_matches!(oldest, Record::Checkpoint(_));
     let before = harness.core().state().clone();
     assert_eq!(before.last_incarnation, Incarnation(5_002));
     harness.restart_service();

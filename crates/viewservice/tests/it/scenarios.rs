@@ -6,6 +6,8 @@
 //! `run_intervals(n, pings)` repeats `(server, view)` pings for `n` intervals. In a `Summary`, 0
 //! stands for no server. `Harness::pair()` starts in the acknowledged view 2, with primary 1 and backup 2.
 
+use std::assert_matches;
+
 use protocol::Time;
 use simulator::assert_choice;
 use viewservice::{BACKUP_COOLDOWN, Outage, Ping, ViewNum, ViewRole};
@@ -177,7 +179,7 @@ fn backup_of_unacknowledged_view_is_not_promoted() {
         assert_eq!(harness.summary(), Summary { view: 2, primary: 1, backup: 2 });
     }
     let outage = harness.status().outage;
-    assert!(matches!(outage, Some(Outage::Unacknowledged { .. })), "{outage:?}");
+    assert_matches!(outage, Some(Outage::Unacknowledged { .. }));
     // The primary acknowledges late, then crashes.
     harness.ping(1, 2);
     assert_eq!(

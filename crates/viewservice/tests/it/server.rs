@@ -1,6 +1,6 @@
 //! The running service with real pingers: connections, shutdown and crash recovery.
 
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use net::{Addr, CallError, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
 use protocol::{CallId, NodeId, Time};
@@ -157,7 +157,7 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     let first_error = first.peers.call(SERVICE_NODE, join.clone()).await.expect_err("shut down");
     let second_error = first.peers.call(SERVICE_NODE, join).await.expect_err("shut down");
     assert!(!matches!(first_error, CallError::TimedOut), "{first_error}");
-    assert!(matches!(second_error, CallError::NotConnected(_)), "{second_error}");
+    assert_matches!(second_error, CallError::NotConnected(_));
     drop((first, second, client));
     let start = Instant::now();
     while tasks.num_alive_tasks() > 0 && start.elapsed() < TEST_TIMEOUT {

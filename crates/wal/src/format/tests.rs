@@ -1,6 +1,6 @@
 //! Golden bytes and checksums of the on-disk format.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use protocol::{ClusterId, Gid, NodeId};
 use simulator::Golden;
@@ -103,17 +103,18 @@ fn bit_flip_anywhere_invalidates_segment_header() {
     let header = sample_segment_header();
     let bytes = header.encode();
     assert_eq!(bytes.len(), SEGMENT_HEADER_LEN);
-    assert!(
-        matches!(SegmentHeader::decode(&bytes), DecodedHeader::Valid(decoded) if decoded == header)
+    assert_matches!(
+        SegmentHeader::decode(&bytes),
+        DecodedHeader::Valid(decoded) if decoded == header
     );
     for byte in 0..SEGMENT_HEADER_LEN {
         let mut corrupted = bytes.clone();
         corrupted[byte] ^= 0x10;
-        assert!(matches!(SegmentHeader::decode(&corrupted), DecodedHeader::Invalid), "byte {byte}");
+        assert_matches!(SegmentHeader::decode(&corrupted), DecodedHeader::Invalid, "byte {byte}");
     }
     let mut newer = bytes;
     newer[8] = 9;
     let checksum = super::header_crc(&newer);
     super::write_field(&mut newer, 12, &checksum.to_le_bytes());
-    assert!(matches!(SegmentHeader::decode(&newer), DecodedHeader::UnknownVersion(9)));
+    assert_matches!(SegmentHeader::decode(&newer), DecodedHeader::UnknownVersion(9));
 }

@@ -1,5 +1,7 @@
 //! Detection of corrupt or missing segments.
 
+use std::assert_matches;
+
 use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::format::SEGMENT_HEADER_LEN;
@@ -61,7 +63,7 @@ fn missing_older_segment_is_corruption() {
             matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })),
             "{name}"
         );
-        assert!(matches!(verify(&disk).unwrap().integrity, Integrity::Corrupt(_)));
+        assert_matches!(verify(&disk).unwrap().integrity, Integrity::Corrupt(_));
     }
 }
 

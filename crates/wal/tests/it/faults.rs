@@ -1,7 +1,7 @@
 //! Torn writes, bit flips and a full disk in the newest segment.
 
-use std::io;
 use std::ops::Range;
+use std::{assert_matches, io};
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
@@ -89,8 +89,9 @@ fn bit_flip_before_last_batch_is_corruption() {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 0x20);
         let integrity = verify(&disk).unwrap().integrity;
-        assert!(
-            matches!(integrity, Integrity::Corrupt(_)),
+        assert_matches!(
+            integrity,
+            Integrity::Corrupt(_),
             "{integrity:?} with byte {offset} damaged"
         );
 

@@ -1,7 +1,7 @@
 //! Initialization, ownership and locking of a data directory.
 
-use std::fs;
 use std::sync::Arc;
+use std::{assert_matches, fs};
 
 use protocol::{ClusterId, Gid, NodeId};
 use wal::directory::{ClusterFile, DiskIdentity};
@@ -26,7 +26,7 @@ fn open_error(dir: &std::path::Path) -> OpenError {
 fn directory_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open_dir(dir.path(), Config::small());
-    assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
+    assert_matches!(open_error(dir.path()), OpenError::Locked { .. });
     verify_dir(dir.path()).expect("verification needs no lock");
 
     drop(log);
@@ -36,29 +36,29 @@ fn directory_cannot_be_opened_twice() {
 #[test]
 fn empty_missing_or_partially_initialized_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(matches!(open_error(&dir.path().join("absent")), OpenError::Empty { .. }));
-    assert!(matches!(open_error(dir.path()), OpenError::Empty { .. }));
+    assert_matches!(open_error(&dir.path().join("absent")), OpenError::Empty { .. });
+    assert_matches!(open_error(dir.path()), OpenError::Empty { .. });
 
     init_dir(dir.path(), DISK, NODE, &Config::small()).unwrap();
     let second_init = init_dir(dir.path(), DISK, NODE, &Config::small());
-    assert!(matches!(second_init, Err(OpenError::AlreadyInitialized { .. })));
+    assert_matches!(second_init, Err(OpenError::AlreadyInitialized { .. }));
 
     // A log without an identity, and an identity without a log.
     let identity = fs::read(dir.path().join("identity")).unwrap();
     fs::remove_file(dir.path().join("identity")).unwrap();
-    assert!(matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. }));
+    assert_matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. });
     let second_init = init_dir(dir.path(), DISK, NODE, &Config::small());
-    assert!(matches!(second_init, Err(OpenError::PartiallyInitialized { .. })));
+    assert_matches!(second_init, Err(OpenError::PartiallyInitialized { .. }));
     fs::write(dir.path().join("identity"), &identity).unwrap();
     fs::remove_file(dir.path().join("wal-000000000001")).unwrap();
-    assert!(matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. }));
+    assert_matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. });
 }
 
 #[test]
 fn foreign_or_corrupt_identity_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     init_dir(dir.path(), DISK, NodeId(2), &Config::small()).unwrap();
-    assert!(matches!(open_error(dir.path()), OpenError::WrongIdentity { .. }));
+    assert_matches!(open_error(dir.path()), OpenError::WrongIdentity { .. });
 
     let path = dir.path().join("identity");
     let intact = fs::read(&path).unwrap();
@@ -78,7 +78,7 @@ fn foreign_or_corrupt_identity_is_rejected() {
 
     for len in 0..intact.len() {
         fs::write(&path, &intact[..len]).unwrap();
-        assert!(matches!(open_error(dir.path()), OpenError::CorruptIdentity { .. }));
+        assert_matches!(open_error(dir.path()), OpenError::CorruptIdentity { .. });
     }
 }
 
@@ -92,7 +92,7 @@ fn segment_of_other_node_or_version_is_rejected() {
     let segment = "wal-000000000001";
     let intact = fs::read(own.path().join(segment)).unwrap();
     fs::copy(foreign.path().join(segment), own.path().join(segment)).unwrap();
-    assert!(matches!(open_error(own.path()), OpenError::WrongIdentity { .. }));
+    assert_matches!(open_error(own.path()), OpenError::WrongIdentity { .. });
 
     let mut newer = intact;
     // The format version is at byte 8.
@@ -100,7 +100,7 @@ fn segment_of_other_node_or_version_is_rejected() {
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&newer[..12]), &newer[16..4096]);
     newer[12..16].copy_from_slice(&checksum.to_le_bytes());
     fs::write(own.path().join(segment), newer).unwrap();
-    assert!(matches!(open_error(own.path()), OpenError::UnknownVersion { found: 9, .. }));
+    assert_matches!(open_error(own.path()), OpenError::UnknownVersion { found: 9, .. });
 }
 
 /// A crash may leave any content in the header of the segment that the writer was about to begin.
@@ -189,11 +189,11 @@ fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
         wal::directory::write_atomically(&own, "cluster", bytes).unwrap();
         open(&own).err()
     };
-    assert!(matches!(open_with(&other), Some(OpenError::WrongIdentity { .. })));
+    assert_matches!(open_with(&other), Some(OpenError::WrongIdentity { .. }));
     for byte in 0..intact.len() {
         let mut damaged = intact.clone();
         damaged[byte] ^= 4;
-        assert!(matches!(open_with(&damaged), Some(OpenError::CorruptIdentity { .. })));
+        assert_matches!(open_with(&damaged), Some(OpenError::CorruptIdentity { .. }));
     }
     assert!(open_with(&intact).is_none());
 }
@@ -226,7 +226,7 @@ fn replicas_of_a_node_share_one_cluster_id() {
     assert!(files.iter().all(|file| file.id() == Some(ClusterId(7))));
 
     let files = [None, Some(7), Some(8)].map(file_with);
-    assert!(matches!(ClusterFile::share_id(&files), Err(OpenError::WrongIdentity { .. })));
+    assert_matches!(ClusterFile::share_id(&files), Err(OpenError::WrongIdentity { .. }));
     assert_eq!(files[0].id(), None);
 }
 

@@ -1,9 +1,9 @@
 //! Read-only inspection of a log, even while it is being written.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::{assert_matches, collections::BTreeMap};
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
@@ -141,7 +141,7 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
     simulator::assert_same!(read_files(dir.path()), before);
 
     let missing = dir.path().join("none");
-    assert!(matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. })));
+    assert_matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. }));
     assert!(!missing.exists(), "inspection created the directory");
 }
 

@@ -1,7 +1,10 @@
 //! One small test for each rule of the writer and of recovery, on a log without threads.
 
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
+use std::{
+    assert_matches,
+    sync::{Arc, OnceLock},
+};
 
 use protocol::{Log, Lsn};
 use wal::format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN};
@@ -107,7 +110,7 @@ fn failed_write_or_sync_is_not_retried_and_fails_every_later_batch() {
         for batch in ["a", "b"] {
             write(&mut log, batch);
             let report = log.poll_durable(&mut Context::from_waker(Waker::noop()));
-            assert!(matches!(report, Poll::Ready(Err(_))), "{report:?} after a failed {op:?}");
+            assert_matches!(report, Poll::Ready(Err(_)), "{report:?} after a failed {op:?}");
         }
     }
 }

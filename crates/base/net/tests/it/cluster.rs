@@ -1,6 +1,6 @@
 //! Whom a node admits before it has a cluster id, how it learns one, and the check of addresses.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{
     Addr, ConnectionLimits, Identity, IdentityError, MemoryNetwork, Network, Parent, RunningNode,
@@ -50,7 +50,7 @@ async fn without_a_cluster_id_only_a_founder_admits_and_only_peers() {
         assert_eq!(refusal(&network, peer.hello("peer")).await.is_none(), is_founder);
         for hello in [peer.hello("echo"), Identity::client().hello("echo")] {
             let refusal = refusal(&network, hello).await;
-            assert!(matches!(refusal, Some(ConnectionRefusal::NotFounded { .. })));
+            assert_matches!(refusal, Some(ConnectionRefusal::NotFounded { .. }));
         }
         node.set_cluster(OWN);
         for (hello, expected) in [

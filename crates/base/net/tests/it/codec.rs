@@ -1,6 +1,6 @@
 //! The codec's use of memory, and a decoder that panics.
 
-use std::time::Instant;
+use std::{assert_matches, time::Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use net::{
@@ -29,7 +29,7 @@ pub fn server() -> ServerCodec {
 fn length_prefix_alone_allocates_no_memory() {
     let mut bytes = BytesMut::with_capacity(READ_BUFFER_SIZE);
     bytes.put_u32(MAX_PEER_FRAME as u32);
-    assert!(matches!(server().decode(&mut bytes), Ok(None)));
+    assert_matches!(server().decode(&mut bytes), Ok(None));
     assert!(bytes.capacity() <= 4 * READ_BUFFER_SIZE, "{}", bytes.capacity());
 }
 
@@ -48,5 +48,5 @@ fn decoder_panic_becomes_frame_error() {
     let mut bytes = BytesMut::new();
     client().encode(request(""), &mut bytes).unwrap();
     let received = ServerCodec::new(1024, |_| panic!("on purpose")).decode(&mut bytes);
-    assert!(matches!(received, Err(FrameError::Panicked)));
+    assert_matches!(received, Err(FrameError::Panicked));
 }

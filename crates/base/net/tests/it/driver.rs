@@ -1,6 +1,6 @@
 //! Tests of the driver: durability before replies, batching, timers, disk stalls and peer calls.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
 use net::{DriverConfig, FaultInjector, InboxClosed, MemoryNetwork, NoPeers, drive, inbox};
@@ -51,7 +51,7 @@ async fn concurrent_requests_share_one_log_submit() {
 async fn core_that_always_has_work_lets_other_tasks_run() {
     let node = single_node().await;
     node.handle.request(None, Request::CountDown(100)).await.unwrap();
-    assert!(matches!(node.handle.request(None, Request::Read).await, Ok(Reply::Read(50..))));
+    assert_matches!(node.handle.request(None, Request::Read).await, Ok(Reply::Read(50..)));
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Golden bytes of the handshake and of frames.
 
+use std::assert_matches;
+
 use net::{
     codec::Outgoing,
     handshake::{
@@ -57,7 +59,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         let bytes = encode_reply(Err(refusal.clone())).await;
         let hello = net::Identity::client().hello("kv");
         let received = client_handshake(&mut tokio::io::join(&bytes[..], Vec::new()), &hello).await;
-        assert!(matches!(received, Err(HandshakeError::Refused(reason)) if reason == refusal));
+        assert_matches!(received, Err(HandshakeError::Refused(reason)) if reason == refusal);
         golden.add(name_of(&refusal), &bytes);
     }
 
@@ -72,7 +74,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         .unwrap();
     golden.add("cancel", &bytes);
     let cancel = server().decode(&mut bytes).unwrap();
-    assert!(matches!(cancel, Some(ClientMessage::Cancel { request_id: 300, .. })));
+    assert_matches!(cancel, Some(ClientMessage::Cancel { request_id: 300, .. }));
 
     let reply = Response { request_id: 300, message: Ok(Outgoing::new("ho")) };
     server().encode(reply, &mut bytes).unwrap();

@@ -1,6 +1,6 @@
 //! Tests of the handshake: refusals, version mismatches and timeout.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use net::{
     Addr, Connection, ConnectionLimits, MemoryNetwork, Network, PeerStatus, Server,
@@ -158,10 +158,7 @@ async fn invalid_handshake_gets_no_reply() {
     }
     server.wait_for_count("bad_hello", 2).await;
     let too_long = Hello { service: "x".repeat(MAX_SERVICE_NAME + 1), ..echo_service::hello() };
-    assert!(matches!(
-        try_handshake(&network, &server, &too_long).await,
-        Err(HandshakeError::Io(_))
-    ));
+    assert_matches!(try_handshake(&network, &server, &too_long).await, Err(HandshakeError::Io(_)));
     let longest = Hello { service: "x".repeat(MAX_SERVICE_NAME), ..echo_service::hello() };
     assert_eq!(
         expect_refusal(try_handshake(&network, &server, &longest).await),

@@ -1,6 +1,6 @@
 //! How long an attempt with pings waits for a reply that never comes. Its own timeout is 200 ms.
 
-use std::{pin::pin, time::Duration};
+use std::{assert_matches, pin::pin, time::Duration};
 
 use net::{CallError, MemoryNetwork, Retries, limits::MAX_ATTEMPT_TIMEOUT};
 use tokio::time::{Instant, sleep, timeout};
@@ -10,7 +10,7 @@ use crate::echo_service::{Connected, EchoClient, Request, SERVER, connected};
 async fn time_to_give_up(peers: &EchoClient, limit: Duration) -> Duration {
     let start = Instant::now();
     let result = peers.attempt(SERVER, Request::Hang, 0, &mut Retries::new(limit)).await;
-    assert!(matches!(result, Err(CallError::TimedOut)), "{result:?}");
+    assert_matches!(result, Err(CallError::TimedOut));
     start.elapsed()
 }
 

@@ -1,6 +1,6 @@
 //! Malformed, oversized and slow input must affect only the sender's own connection.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use net::{
     Addr, CallError, Connection, ConnectionLimits, MemoryNetwork, Network, Server, TcpNetwork,
@@ -235,13 +235,14 @@ async fn oversized_request_fails_only_its_call() {
         async move { echo_service::call(&peers, Request::Hang).await }
     });
     let big = Request::Echo(vec![0; ConnectionLimits::CLIENT.max_frame].into());
-    assert!(matches!(
+    assert_matches!(
         echo_service::call(&fixture.healthy_client, big).await,
         Err(CallError::TooLarge)
-    ));
+    );
     echo_service::echo(&fixture.healthy_client, "fits").await;
-    assert!(
-        matches!(hanging.await.unwrap(), Err(CallError::TimedOut)),
+    assert_matches!(
+        hanging.await.unwrap(),
+        Err(CallError::TimedOut),
         "the concurrent call is unaffected"
     );
     assert_eq!(fixture.server.count("accepted"), 1, "all on the same connection");
@@ -276,8 +277,9 @@ async fn handler_panic_closes_connection_and_is_counted() {
     echo_service::echo(&healthy_client, "before").await;
     let victim = echo_service::peers(network, &server.addr);
     let result = echo_service::call(&victim, Request::Panic).await;
-    assert!(
-        matches!(result, Err(CallError::ConnectionLost)),
+    assert_matches!(
+        result,
+        Err(CallError::ConnectionLost),
         "expected an immediate failure: {result:?}"
     );
     server.wait_for_count("panics", 1).await;

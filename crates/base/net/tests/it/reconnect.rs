@@ -1,6 +1,6 @@
 //! Tests of reconnection and backoff after restarts, partitions and resets.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use net::{
@@ -38,10 +38,10 @@ async fn calls_fail_fast_while_reconnects_back_off() {
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(10) {
         let sent_at = Instant::now();
-        assert!(matches!(
+        assert_matches!(
             echo_service::call(&peers, Request::WhoAmI).await,
             Err(CallError::NotConnected(Some(error))) if error.addr == addr && !error.is_permanent()
-        ));
+        );
         assert!(sent_at.elapsed() <= Duration::from_millis(1), "{:?}", sent_at.elapsed());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -96,23 +96,20 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
     faults.isolate("n1");
     // The connection is closed only after three consecutive timeouts.
     for _ in 0..3 {
-        assert!(matches!(
-            echo_service::call(&peers, Request::Hang).await,
-            Err(CallError::TimedOut)
-        ));
+        assert_matches!(echo_service::call(&peers, Request::Hang).await, Err(CallError::TimedOut));
     }
-    assert!(matches!(peers.status()[&SERVER], PeerStatus::Down { .. }));
+    assert_matches!(peers.status()[&SERVER], PeerStatus::Down { .. });
     // The peer is now down, so calls fail immediately, even while a reconnect hangs.
-    assert!(matches!(
+    assert_matches!(
         echo_service::call(&peers, Request::WhoAmI).await,
         Err(CallError::NotConnected(_))
-    ));
+    );
     tokio::time::sleep(Duration::from_secs(3)).await;
     let sent_at = Instant::now();
-    assert!(matches!(
+    assert_matches!(
         echo_service::call(&peers, Request::WhoAmI).await,
         Err(CallError::NotConnected(_))
-    ));
+    );
     assert!(sent_at.elapsed() <= Duration::from_millis(1), "{:?}", sent_at.elapsed());
     assert_eq!(server.count("open"), 1, "the server has not seen the close");
 
@@ -147,7 +144,7 @@ async fn connection_reset_fails_call_immediately() {
         faults.reset("n1", "n2");
     };
     let (result, ()) = tokio::join!(hanging, reset);
-    assert!(matches!(result, Err(CallError::ConnectionLost)), "{result:?}");
+    assert_matches!(result, Err(CallError::ConnectionLost));
     echo_service::echo_eventually(&peers).await;
 }
 
@@ -160,7 +157,7 @@ async fn unsent_request_still_times_out() {
     let start = Instant::now();
     for _ in 0..3 {
         let big = Request::Echo(vec![0; 1 << 20].into());
-        assert!(matches!(echo_service::call(&peers, big).await, Err(CallError::TimedOut)));
+        assert_matches!(echo_service::call(&peers, big).await, Err(CallError::TimedOut));
     }
     assert!(start.elapsed() < Duration::from_secs(16), "{:?}", start.elapsed());
     faults.clear();
@@ -180,10 +177,10 @@ async fn calls_follow_address_change() {
     assert_eq!((old.count("accepted"), new.count("accepted")), (1, 1));
     old.wait_for_count("open", 0).await;
     peers.remove(SERVER);
-    assert!(matches!(
+    assert_matches!(
         echo_service::call(&peers, Request::WhoAmI).await,
         Err(CallError::NotConnected(None))
-    ));
+    );
 }
 
 /// A follower forwards a large command over a slow link, then small ones with short timeouts.
@@ -212,7 +209,7 @@ async fn only_earlier_unfinished_long_calls_keep_a_silent_connection_open() {
         tokio::time::sleep(Duration::from_millis(10)).await;
         echo_service::call(&peers, Request::WhoAmI).await
     });
-    assert!(matches!(later_long, Err(CallError::ConnectionLost)), "{later_long:?}");
+    assert_matches!(later_long, Err(CallError::ConnectionLost));
 }
 
 /// Each operation ends after one second, while one attempt may take five.
@@ -225,7 +222,7 @@ async fn client_with_short_timeout_closes_a_connection_that_stays_silent() {
         for _ in 0..count {
             let mut retries = Retries::new(Duration::from_secs(1));
             let result = peers.attempt(SERVER, Request::WhoAmI, 0, &mut retries).await;
-            assert!(matches!(result, Err(CallError::TimedOut)), "{result:?}");
+            assert_matches!(result, Err(CallError::TimedOut));
         }
     };
     for _ in 0..2 {
@@ -328,6 +325,6 @@ async fn call_does_not_time_out_at_once_on_a_clock_that_lags() {
     let sent_at = Instant::now();
     let timeout = Duration::from_millis(200);
     std::thread::sleep((sent_at + timeout).into_std().duration_since(std::time::Instant::now()));
-    assert!(matches!(echo_service::call(&peers, Request::Hang).await, Err(CallError::TimedOut)));
+    assert_matches!(echo_service::call(&peers, Request::Hang).await, Err(CallError::TimedOut));
     assert!(sent_at.elapsed() >= timeout / 10, "it has ended after {:?}", sent_at.elapsed());
 }

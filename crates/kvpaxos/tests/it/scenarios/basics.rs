@@ -1,6 +1,6 @@
 //! The replicated store applies each request once, on reliable and lossy links.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::Command;
@@ -210,7 +210,7 @@ fn duplicates_are_detected_by_sequence_number() {
         let follower = 1 + leader % 3;
         for (node, seq) in [(leader, 1), (follower, 2), (follower, 2), (leader, 2)] {
             let reply = cluster.call_raw(node, Request::command(raw_append(1, seq, "[x]")));
-            assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
+            assert_matches!(reply, Reply::Done(_));
         }
 
         cluster.wait_until_caught_up(Duration::from_secs(1));

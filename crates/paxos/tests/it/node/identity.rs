@@ -1,5 +1,7 @@
 //! The first start of a group, and storages that are lost, swapped or damaged.
 
+use std::assert_matches;
+
 use paxos::{
     Applied, Config, ConfigError, Error, GroupIdentity, MemoryStorage, Mode, Storage, StoredRecord,
     raw_node::RawNode,
@@ -54,7 +56,7 @@ fn emptied_majority_is_refused_even_if_it_gets_all_old_messages() {
         group.deliver(old_messages);
         group.run(2000);
         for member in [first, second] {
-            assert!(matches!(group.members[member].error, Some(Error::StorageLost)));
+            assert_matches!(group.members[member].error, Some(Error::StorageLost));
             group.restart(member, 0);
         }
     }
@@ -119,7 +121,7 @@ fn compacted_storage_opens_only_with_its_configuration_and_records() {
 
     assert!(open_error(config(leader), &records, old).is_none(), "the peers have the state");
     for wrong in [config(follower), Config { mode: Mode::Explicit, ..config(leader) }] {
-        assert!(matches!(open_error(wrong, &records, applied), Some(Error::WrongStorage)));
+        assert_matches!(open_error(wrong, &records, applied), Some(Error::WrongStorage));
     }
     let other_founders = Config::new(id(leader), (0..5).map(id));
     assert!(open_error(other_founders, &records, applied).is_none(), "the log has the members");
@@ -135,7 +137,7 @@ fn compacted_storage_opens_only_with_its_configuration_and_records() {
             let mut damaged = records.clone();
             damage(&mut damaged, i);
             let error = open_error(config(leader), &damaged, applied);
-            assert!(matches!(error, Some(Error::Storage(_))), "record {i}: {error:?}");
+            assert_matches!(error, Some(Error::Storage(_)), "record {i}: {error:?}");
         }
     }
 }
@@ -150,7 +152,7 @@ fn sole_member_refuses_a_log_that_is_older_than_its_state() {
     group.commit(0, &["c"]);
     group.members[0] = group.open(0, backup, applied);
     group.run(0);
-    assert!(matches!(group.members[0].error, Some(Error::StorageLost)));
+    assert_matches!(group.members[0].error, Some(Error::StorageLost));
 }
 
 #[test]
@@ -164,11 +166,11 @@ fn older_copy_is_refused_for_good_but_the_original_is_not() {
         let original = group.members[restored].storage.clone();
         group.members[restored] = group.open(restored, copy, 0);
         group.run(500);
-        assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+        assert_matches!(group.members[restored].error, Some(Error::StorageLost));
         group.isolate(restored);
         group.restart(restored, 0);
         group.run(0);
-        assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+        assert_matches!(group.members[restored].error, Some(Error::StorageLost));
 
         group.heal();
         group.members[restored] = group.open(restored, original, 0);
@@ -191,7 +193,7 @@ fn original_is_refused_too_if_the_copy_has_voted() {
     group.commit(leader, &["a"]);
     group.members[restored] = group.open(restored, original, 0);
     group.run(500);
-    assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+    assert_matches!(group.members[restored].error, Some(Error::StorageLost));
 }
 
 #[test]
@@ -218,7 +220,7 @@ fn new_node_with_the_state_of_another_group_stops_when_it_is_added() {
     group.members[new].node = RawNode::open(config(new), records, foreign).unwrap();
     group.change(leader, add).unwrap();
     group.commit(leader, &["b"]);
-    assert!(matches!(group.members[new].error, Some(Error::ForeignState { .. })));
+    assert_matches!(group.members[new].error, Some(Error::ForeignState { .. }));
     assert!(group.members[new].commands().is_empty());
 }
 
@@ -230,7 +232,7 @@ fn node_with_another_origin_neither_joins_nor_starts_from_its_initial_state() {
     group.configure = |_| {};
     let (new, add) = group.join();
     group.change(leader, add).unwrap();
-    assert!(matches!(group.members[new].error, Some(Error::OtherOrigin)));
+    assert_matches!(group.members[new].error, Some(Error::OtherOrigin));
     assert!(group.members[new].commands().is_empty());
 
     group.configure = with_origin;
@@ -241,6 +243,6 @@ fn node_with_another_origin_neither_joins_nor_starts_from_its_initial_state() {
     for member in [leader, new] {
         let records = group.members[member].storage.load().unwrap();
         let error = open_error(config(member), &records, Applied::NOTHING);
-        assert!(matches!(error, Some(Error::OtherOrigin)), "{error:?}");
+        assert_matches!(error, Some(Error::OtherOrigin));
     }
 }

@@ -1,5 +1,7 @@
 //! Nodes that keep their compacted log, but restart with the initial state.
 
+use std::assert_matches;
+
 use paxos::{Applied, Config, Error, Event, MemoryStorage, Node};
 
 use super::{Group, id};
@@ -105,5 +107,5 @@ fn only_member_does_not_open_without_its_state() {
         node.compact(node.status().applied);
     }
     let reopened = Node::<_, ()>::open(config, node.into_storage(), Applied::NOTHING);
-    assert!(matches!(reopened, Err(Error::StateTooOld)), "{reopened:?}");
+    assert_matches!(reopened, Err(Error::StateTooOld));
 }

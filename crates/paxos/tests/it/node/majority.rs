@@ -1,5 +1,7 @@
 //! `Config::can_found_with_majority`, and what it gives up.
 
+use std::assert_matches;
+
 use paxos::ConfigError;
 
 use super::*;
@@ -51,7 +53,7 @@ fn late_founder_with_another_origin_is_refused() {
     group.heal();
     group.run(2000);
     let error = &group.members[2].error;
-    assert!(matches!(error, Some(Error::Config(ConfigError::PeerDiffers(_)))), "{error:?}");
+    assert_matches!(error, Some(Error::Config(ConfigError::PeerDiffers(_))));
     let leader = group.leader_of(0);
     group.commit(leader, &["a"]);
 }

@@ -1,5 +1,7 @@
 //! Changes of the membership, from the program's side.
 
+use std::assert_matches;
+
 use paxos::{ChangeError, DiskId, Membership, MembershipChange, PeerHealth};
 
 use super::*;
@@ -126,7 +128,7 @@ fn change_that_needs_the_vote_of_a_lagging_node_is_refused() {
     group.run(3000);
     let (_, add) = group.join();
     let refusal = group.change(leader, add);
-    assert!(matches!(refusal, Err(RequestError::Refused(ChangeError::NoMajority { .. }))));
+    assert_matches!(refusal, Err(RequestError::Refused(ChangeError::NoMajority { .. })));
     group.commit(leader, &["b"]);
 }
 
@@ -186,7 +188,7 @@ fn wiped_member_is_reported_as_refused_and_cannot_join_under_its_id() {
     group.configure = |config| config.members.clear();
     group.members[wiped] = group.open(wiped, MemoryStorage::default(), 0);
     group.run(500);
-    assert!(matches!(group.members[wiped].error, Some(Error::StorageLost)));
+    assert_matches!(group.members[wiped].error, Some(Error::StorageLost));
     let add = MembershipChange::AddLearner(id(wiped), paxos::Member::new(DiskId(1), ""));
     assert_eq!(
         group.change(leader, add),
@@ -265,7 +267,7 @@ fn survivor_goes_on_alone_and_stops_the_old_majority_when_it_returns() {
     group.restart(other, 0);
     group.run(500);
     for member in [leader, other] {
-        assert!(matches!(group.members[member].error, Some(Error::LeftBehind)));
+        assert_matches!(group.members[member].error, Some(Error::LeftBehind));
     }
     let (new, add) = group.join();
     group.change(survivor, add).unwrap();

@@ -1,6 +1,7 @@
 //! The log alone tells an operator what has gone wrong.
 
 use std::{
+    assert_matches,
     fs::{self, File},
     io,
     time::Duration,
@@ -132,7 +133,7 @@ fn node_that_cannot_catch_up_says_so_and_names_the_option() {
         let mut t = Transfer::with(with_small_hold);
         t.send(t.leader, &b"state"[..]);
         let last = t.group.members[t.lagging].events.last();
-        assert!(matches!(last, Some(Event::SnapshotChunk(chunk)) if chunk.is_last));
+        assert_matches!(last, Some(Event::SnapshotChunk(chunk)) if chunk.is_last);
         for _ in 0..30 {
             t.commit_and_compact();
         }

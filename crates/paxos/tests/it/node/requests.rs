@@ -1,5 +1,7 @@
 //! Proposals and reads: their order, their clients and their failures.
 
+use std::assert_matches;
+
 use paxos::{
     Event,
     RequestError::{Busy, NotLeader, OutcomeUnknown, TooLarge},
@@ -44,8 +46,8 @@ fn requests_wait_for_the_first_leader_and_followers_name_it() {
     let leader = group.leader_of(0);
     let hint = Some(id(leader));
     for (i, member) in group.members.iter().enumerate() {
-        assert!(matches!(member.events[0], Event::MembershipChanged { client: None, .. }));
-        assert!(matches!(member.events[1], Event::LeaderChanged { leader } if leader == hint));
+        assert_matches!(member.events[0], Event::MembershipChanged { client: None, .. });
+        assert_matches!(member.events[1], Event::LeaderChanged { leader } if leader == hint);
         let client = (i == leader).then_some(1);
         assert_eq!(member.committed(), [Committed { index: 1, command: "a".into(), client }]);
         let refusals = [(1, NotLeader(hint)), (2, NotLeader(hint))];
@@ -64,7 +66,7 @@ fn read_follows_the_commands_that_a_new_leader_recovers() {
     group.run(1000);
     let leader = group.leader_of(0);
     assert_eq!(group.members[leader].commands(), ["a", "b"]);
-    assert!(matches!(group.members[leader].events[..], [.., Event::ReadReady { client: 7 }]));
+    assert_matches!(group.members[leader].events[..], [.., Event::ReadReady { client: 7 }]);
 }
 
 #[test]
@@ -109,7 +111,7 @@ fn isolated_leader_returns_each_client_once() {
     group.node(leader).read(2);
     group.run(6000);
     let member = &group.members[leader];
-    assert!(matches!(member.events[..], [Event::LeaderChanged { leader: None }, _, _]));
+    assert_matches!(member.events[..], [Event::LeaderChanged { leader: None }, _, _]);
     assert_eq!(member.failed(), [(1, OutcomeUnknown), (2, NotLeader(None))]);
 }
 

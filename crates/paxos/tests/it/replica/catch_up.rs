@@ -1,5 +1,7 @@
 //! How a node gets the values that it has missed.
 
+use std::assert_matches;
+
 use super::*;
 use paxos::{ConfigError, core::Fetch};
 
@@ -93,10 +95,10 @@ fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
     assert_eq!(node.pre_vote(&ProbeReply::default()), None, "the node postpones its campaign");
     node.reply(N2, is_fetch, FetchReply { floor: Slot(4), snapshot: Some(Slot(5)), ..page(6..6) });
-    assert!(matches!(
+    assert_matches!(
         node.driver.outputs[..],
         [Output::Membership { .. }, Output::NeedSnapshot { from: N2, upto: Slot(5) }]
-    ));
+    );
     node.call(None, LocalRequest::Install(Slot(5)));
     assert_eq!(node.decided(), [5]);
 }

@@ -1,5 +1,7 @@
 //! No node takes in values faster than its disk can write them.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -89,7 +91,7 @@ fn node_that_cannot_deliver_stops_voting() {
     let mut node = Harness::new(Mode::Append);
     assert_eq!((1..600).filter(|slot| votes(&mut node, *slot, *slot)).count(), 512);
     let reply = node.call(Some(N2), heartbeat(ballot, 600));
-    assert!(matches!(reply, Some(Reply::HeartbeatReply(reply)) if !reply.is_disk_healthy));
+    assert_matches!(reply, Some(Reply::HeartbeatReply(reply)) if !reply.is_disk_healthy);
 
     let mut node = Harness::recover(config(Mode::Append), node.driver.records);
     assert!(!votes(&mut node, 600, 600), "the backlog survives a restart");

@@ -2,6 +2,8 @@
 //!
 //! By rule P2c of *Paxos Made Simple*, it must propose the value of the highest reported vote.
 
+use std::assert_matches;
+
 use super::*;
 use paxos::core::{Forward, ForwardReply};
 
@@ -62,7 +64,7 @@ fn leader_does_not_propose_in_a_slot_that_it_has_learned() {
     node.reply(N2, is_fetch, page(0..1));
     assert_eq!(node.decided(), [0]);
     node.append(1);
-    assert!(matches!(node.proposals()[..], [(Slot(1), _)]));
+    assert_matches!(node.proposals()[..], [(Slot(1), _)]);
 }
 
 /// Node 3 has committed the slot, says so, and dies before it can be asked for the value.

@@ -1,5 +1,7 @@
 //! The rules of agreement in a whole core. P2c is named as in *Paxos Made Simple*.
 
+use std::assert_matches;
+
 use super::*;
 use paxos::core::Ignored;
 
@@ -199,7 +201,7 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     node.reply(N2, is_fetch, page(0..8));
     assert_eq!(node.error_of(overtaken), Some(RequestError::OutcomeUnknown));
     node.append(1);
-    assert!(matches!(node.proposals()[..], [(Slot(5), _), (Slot(8), _)]));
+    assert_matches!(node.proposals()[..], [(Slot(5), _), (Slot(8), _)]);
     node.reply(N2, is_accept, vote(ballot, 8));
     node.driver.sent.clear();
     node.run_millis(5); // After `commit_linger`, a heartbeat announces the chosen slot.

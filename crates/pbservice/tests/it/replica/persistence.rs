@@ -1,6 +1,6 @@
 //! Logging, checkpoints and recovery of a durable replica.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use protocol::Rng;
 
@@ -133,10 +133,7 @@ fn run_workload(seed: u64, operations: u64) -> Workload {
 
     for seq in 1..=operations {
         let result = harness.call(submit(seq, random_command(&mut rng)));
-        assert!(matches!(
-            result,
-            Ok(ClientReply::Applied(Response::Written | Response::Deleted(_)))
-        ));
+        assert_matches!(result, Ok(ClientReply::Applied(Response::Written | Response::Deleted(_))));
         history.record(&harness);
         acknowledged.insert(harness.disk.last().expect("a record").0, seq);
     }
@@ -171,7 +168,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
             let restarted =
                 Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&harness, up_to));
             let status = restarted.core().state().classify(SessionId::lowest(1), SeqNum(seq));
-            assert!(matches!(status, pbservice::RequestStatus::Duplicate(_)));
+            assert_matches!(status, pbservice::RequestStatus::Duplicate(_));
         }
 
         records += records_in_checkpoints(&harness);
@@ -315,7 +312,7 @@ fn pings_and_replies_wait_for_durability() {
     durable_core.on_reply(Time::ZERO, SERVICE_NODE, call, Reply::View(reply));
     durable_core.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession { nonce: 0 }));
     while let Some(action) = durable_core.next_action() {
-        assert!(matches!(action, Action::Output(_)), "{action:?}");
+        assert_matches!(action, Action::Output(_));
     }
 
     durable_core.on_durable(Time::ZERO, durable_core.saved_lsn());
@@ -387,7 +384,7 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
     let large = |key: usize| put(&key.to_string(), &"v".repeat(10_000));
     let count = (0..200).take_while(|key| write(large(*key)).is_ok()).count();
     assert!(count > 35, "only {count} values fit");
-    assert!(matches!(write(large(count)), Err(RequestError::NoSpace(_))));
+    assert_matches!(write(large(count)), Err(RequestError::NoSpace(_)));
 
     for key in 0..count / 3 {
         assert!(write(Command::Delete(b(&key.to_string()))).is_ok());
@@ -407,7 +404,7 @@ fn status_reports_stalled_disk_without_waiting_for_it() {
     let request_id = driver.submit(None, Request::Status);
     driver.collect();
     let reply = driver.take_reply(request_id);
-    assert!(matches!(reply, Some(Reply::Status(status)) if status.server.is_disk_stalled));
+    assert_matches!(reply, Some(Reply::Status(status)) if status.server.is_disk_stalled);
 }
 
 #[test]

@@ -3,6 +3,8 @@
 //! A *forward* is a batch sent to the backup. A primary is *deposed*, and stops serving, when the
 //! backup reports a newer view.
 
+use std::assert_matches;
+
 use super::*;
 use pbservice::{
     NodeStatus, Response, ServerRole, State,
@@ -130,20 +132,20 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
 
     // `Begin` and the keys are in flight. Replies do not wait yet.
     let (call, forward) = primary.take_forward();
-    assert!(matches!(
+    assert_matches!(
         forward.items[..],
         [StreamItem::Begin { .. }, StreamItem::Keys { up_to: None, .. }]
-    ));
+    );
     assert_eq!(primary.call(submit(1, put("k", "a"))), Ok(ClientReply::Applied(Response::Written)));
     assert_eq!(primary.core().role(), ServerRole::Transferring);
     primary.deliver_forward_reply(call, Ok(ack(2)));
 
     // The last chunk follows the put. From now on, replies wait.
     let (call, forward) = primary.take_forward();
-    assert!(matches!(
+    assert_matches!(
         forward.items[..],
         [StreamItem::Apply { .. }, StreamItem::Sessions { up_to: None, .. }]
-    ));
+    );
     let write = primary.send(submit(2, append("k", "b")));
     let read = primary.send(get("k"));
     assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));

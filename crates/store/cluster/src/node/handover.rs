@@ -6,7 +6,7 @@
 //!
 //! A group that is down is out of every node's reach, and so causes no handover.
 
-use std::{collections::BTreeSet, convert::Infallible, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{
     StreamExt,
@@ -29,13 +29,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Checks the two leaders that call other groups: that of the set's shards, and that of the registry.
-pub(super) async fn run(host: &Host) -> Infallible {
+pub(super) async fn run(host: &Host) -> ! {
     let (never, _) = join(watch(host, GroupId::Shards), watch(host, |_| GroupId::Registry)).await;
     never
 }
 
 /// Checks the group that `group_of` names for this node's set, if the set has it.
-async fn watch(host: &Host, group_of: fn(protocol::Gid) -> GroupId) -> Infallible {
+async fn watch(host: &Host, group_of: fn(protocol::Gid) -> GroupId) -> ! {
     loop {
         sleep(CHECK_INTERVAL).await;
 

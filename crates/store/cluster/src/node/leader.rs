@@ -1,7 +1,7 @@
 //! The work of the registry's leader: in each round it observes the cluster, and sends the steps that
 //! the [planner](crate::planner) returns. A step that fails is planned again in the next round.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use paxosrsm::consensus::Role;
@@ -32,7 +32,7 @@ enum Round {
 }
 
 /// Runs rounds whenever this node leads the registry.
-pub(super) async fn run(host: &Host) -> Infallible {
+pub(super) async fn run(host: &Host) -> ! {
     let mut leading_term = None;
     let mut contacts = Contacts::default();
     loop {

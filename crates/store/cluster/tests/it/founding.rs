@@ -1,5 +1,7 @@
 //! What an empty node decides from the answers of its `--join` addresses.
 
+use std::assert_matches;
+
 use cluster::{
     founding::{Decision, Description, decide},
     registry::Registry,
@@ -28,7 +30,7 @@ fn only_the_first_of_the_empty_nodes_founds() {
     let all = || [1, 2, 3].map(|instance| Some(empty(instance)));
     assert_eq!(decide_for(&empty(1), all()), Decision::Found(3));
     for other in [2, 3, 4] {
-        assert!(matches!(decide_for(&empty(other), all()), Decision::Wait(_)));
+        assert_matches!(decide_for(&empty(other), all()), Decision::Wait(_));
     }
     assert_eq!(decide(&Description::default(), &[].into()), Decision::Found(1));
 }
@@ -36,7 +38,7 @@ fn only_the_first_of_the_empty_nodes_founds() {
 #[test]
 fn node_that_is_not_on_its_own_list_is_told() {
     let decision = decide_for(&empty(4), [1, 2, 3].map(|instance| Some(empty(instance))));
-    assert!(matches!(decision, Decision::Wait(text) if text.contains("its own address")));
+    assert_matches!(decision, Decision::Wait(text) if text.contains("its own address"));
 }
 
 #[test]
@@ -55,7 +57,7 @@ fn one_survivor_keeps_empty_nodes_from_founding() {
 fn nobody_founds_while_a_member_calls_one_of_them() {
     let called = Description { caller: Some("d".into()), ..empty(3) };
     let decision = decide_for(&empty(1), [Some(empty(1)), Some(empty(2)), Some(called)]);
-    assert!(matches!(decision, Decision::Wait(text) if text.contains("d still calls")));
+    assert_matches!(decision, Decision::Wait(text) if text.contains("d still calls"));
 }
 
 #[test]
@@ -66,5 +68,5 @@ fn two_clusters_or_two_lists_are_named() {
     let nodes = [Some(empty(1)), Some(other), None];
     assert_eq!(decide_for(&empty(1), nodes.clone()), Decision::OtherSettings("b".into()));
     // A later node need not have the founders' list.
-    assert!(matches!(decide_for(&empty(4), nodes), Decision::Wait(_)));
+    assert_matches!(decide_for(&empty(4), nodes), Decision::Wait(_));
 }

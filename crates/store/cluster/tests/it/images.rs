@@ -1,6 +1,6 @@
 //! Machines that are put back from an image of their days as spares.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use cluster::{
     NodeError,
@@ -36,7 +36,7 @@ async fn put_back(simulation: &mut Simulation, machine: u16, image: &SimStorage)
 async fn assert_refused(simulation: &mut Simulation, machine: u16) {
     for is_last in [false, true] {
         let error = simulation.exit(machine).await.unwrap_err();
-        assert!(matches!(error, NodeError::Damaged(_)), "machine {machine}: {error}");
+        assert_matches!(error, NodeError::Damaged(_), "machine {machine}: {error}");
         simulation.kill(machine).await;
         if !is_last {
             simulation.start(machine).await;

@@ -1,6 +1,6 @@
 //! Founding, joining, restarts and new addresses, with real nodes in virtual time.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{assert_matches, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use cluster::{Config, Node, NodeError, registry::GroupId, storage::Storage};
 use net::limits::MAX_HANDSHAKES;
@@ -148,7 +148,7 @@ async fn nodes_move_to_new_addresses_one_by_one_and_all_at_once() {
 async fn copy_of_a_running_node_does_not_start() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.storages.insert(4, simulation.storages[&2].crash_image(0));
-    assert!(matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001"));
+    assert_matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001");
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,10 +168,7 @@ async fn retired_node_that_returns_is_told_and_keeps_its_files() {
     let view = simulation.wait_for_layout(3, 1).await;
     for _ in 0..2 {
         let error = failure(simulation.config(2)).await;
-        assert!(
-            matches!(error, NodeError::Retired(node) if view.registry.retired.contains(&node)),
-            "{error}"
-        );
+        assert_matches!(error, NodeError::Retired(node) if view.registry.retired.contains(&node));
     }
     assert_eq!(simulation.storages[&2].list().unwrap().len(), 4);
 }
@@ -185,7 +182,7 @@ async fn dropped_replica_stays_gone_after_a_crash_in_its_deletion() {
     simulation.wait_for_layout(6, 2).await;
     simulation.storages[&5].is_removal_cut_short.store(true, Relaxed);
     simulation.remove(4).await;
-    assert!(matches!(simulation.exit(5).await, Err(NodeError::Disk { .. })));
+    assert_matches!(simulation.exit(5).await, Err(NodeError::Disk { .. }));
     simulation.kill(5).await;
     assert_eq!(simulation.storages[&5].list().unwrap(), ["group-2"]);
     simulation.start(5).await;
@@ -203,7 +200,7 @@ async fn node_without_a_part_of_its_directory_does_not_start() {
     for lost in ["", "locks"] {
         simulation.storages.insert(2, intact.crash_image(0));
         simulation.storages[&2].remove(lost).unwrap();
-        assert!(matches!(failure(simulation.config(2)).await, NodeError::Damaged(_)), "{lost}");
+        assert_matches!(failure(simulation.config(2)).await, NodeError::Damaged(_), "{lost}");
     }
 }
 
@@ -216,7 +213,7 @@ async fn node_that_could_found_a_second_cluster_does_not_start() {
     }
     let single = Config { join: Vec::new(), is_single_node: true, ..simulation.config(1) };
     let _node = Node::start(single).await.unwrap();
-    assert!(matches!(failure(simulation.config(2)).await, NodeError::NotAdmitted { .. }));
+    assert_matches!(failure(simulation.config(2)).await, NodeError::NotAdmitted { .. });
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,9 +223,9 @@ async fn node_of_another_cluster_does_not_start() {
     let node = Node::start(single).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     let both = Config { join: vec![addr(1), addr(4)], ..simulation.config(5) };
-    assert!(matches!(failure(both).await, NodeError::TwoClusters { .. }));
+    assert_matches!(failure(both).await, NodeError::TwoClusters { .. });
     node.shutdown().await.unwrap();
-    assert!(matches!(failure(simulation.config(4)).await, NodeError::OtherCluster(_)));
+    assert_matches!(failure(simulation.config(4)).await, NodeError::OtherCluster(_));
 }
 
 #[tokio::test(start_paused = true)]
@@ -353,7 +350,7 @@ async fn node_on_a_wildcard_address_finds_out_where_it_runs() {
     }
     simulation.wait_for_layout(3, 1).await;
     simulation.storages.insert(4, simulation.storages[&2].crash_image(0));
-    assert!(matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001"));
+    assert_matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001");
     swap_disks_and_back(simulation).await;
 }
 
@@ -365,7 +362,7 @@ async fn failed_starts_of_a_new_node_use_one_id() {
     // There is room for the id of the directory, but not for the node's file.
     simulation.storages[&4].disks.lock().unwrap()[""].set_quota(Some(16));
     for _ in 0..3 {
-        assert!(matches!(failure(config.clone()).await, NodeError::Disk { .. }));
+        assert_matches!(failure(config.clone()).await, NodeError::Disk { .. });
         sleep(Duration::from_secs(1)).await;
     }
     simulation.storages[&4].disks.lock().unwrap()[""].set_quota(None);

@@ -1,5 +1,7 @@
 //! The planner's rules, one situation at a time.
 
+use std::assert_matches;
+
 use cluster::{
     overview::{Contacts, MAX_SILENCE},
     planner::{FORM_AFTER, RemovalRefusal, Severity, Step, findings, plan},
@@ -31,7 +33,7 @@ fn assert_finding(model: &mut Model, severity: Severity, text: &str) {
         .into_iter()
         .map(|finding| (finding.severity, finding.text))
         .collect();
-    assert!(matches!(&found[..], [(s, t)] if *s == severity && t.contains(text)), "{found:?}");
+    assert_matches!(&found[..], [(s, t)] if *s == severity && t.contains(text));
 }
 
 #[test]

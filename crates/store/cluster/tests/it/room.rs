@@ -1,5 +1,7 @@
 //! The planner and nodes that are too small for the data of a set.
 
+use std::assert_matches;
+
 use cluster::{
     planner::{RemovalRefusal, findings},
     registry::{FIRST_SET, GroupId},
@@ -103,8 +105,8 @@ fn drain_is_refused_if_none_of_its_nodes_could_take_over() {
     let mut model = filled("------", 250);
     model.rooms.extend([4, 5, 6].map(|node| (NodeId(node), SMALL)));
     let refusal = model.remove(NodeId(3)).unwrap_err();
-    assert!(matches!(refusal, RemovalRefusal::SmallSuccessor { gid: Gid(1), shortage, .. }
-            if shortage.needed_bytes == 500));
+    assert_matches!(refusal, RemovalRefusal::SmallSuccessor { gid: Gid(1), shortage, .. }
+            if shortage.needed_bytes == 500);
     model.rooms.remove(&NodeId(6));
     model.remove(NodeId(3)).unwrap();
     model.memory.as_mut().unwrap().data_bytes = 500;

@@ -1,6 +1,6 @@
 //! Whether a node is safe to stop, with real nodes in virtual time.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use cluster::{Config, Node, health::StopObstacle};
 use protocol::Gid;
@@ -24,7 +24,7 @@ pub async fn restart_each(simulation: &mut Simulation, machines: &[u16]) {
 
 async fn assert_waits(simulation: &Simulation, machine: u16) {
     let result = simulation.check_stop(machine).await;
-    assert!(matches!(result, Err(StopObstacle::NotYet(_))), "db{machine}: {result:?}");
+    assert_matches!(result, Err(StopObstacle::NotYet(_)), "db{machine}: {result:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,6 +78,6 @@ async fn only_voter_is_never_safe_to_stop() {
     simulation.start(1).await;
     simulation.start(2).await;
     simulation.wait_for_layout(2, 1).await;
-    assert!(matches!(simulation.check_stop(1).await, Err(StopObstacle::Never(_))));
+    assert_matches!(simulation.check_stop(1).await, Err(StopObstacle::Never(_)));
     assert_eq!(simulation.check_stop(2).await, Ok(()), "it is a learner");
 }

@@ -1,6 +1,7 @@
 //! Listing, expiry, watches and backups on real servers.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -287,10 +288,7 @@ async fn full_leader_keeps_the_history_until_the_others_could_report_their_space
     let query = Query::Changes(ChangesQuery { range: KeyRange::default(), after, can_wait: false });
     let result =
         QueryResult::decode(&client.query(query.to_bytes(), TIMEOUT).await.expect("a reply"));
-    assert!(
-        matches!(&result, Some(QueryResult::Changes(it)) if it.changes.len() == 2),
-        "{result:?}"
-    );
+    assert_matches!(&result, Some(QueryResult::Changes(it)) if it.changes.len() == 2);
 }
 
 /// Writes two pages of keys, all in one shard.

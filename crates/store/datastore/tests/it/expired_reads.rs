@@ -1,6 +1,6 @@
 //! Requests for a key that has expired behind many others.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use datastore::{
     Command, Expiry, Query, QueryResult, Store, Timestamp, internals::MAX_KEYS_PER_TICK,
@@ -112,8 +112,8 @@ fn read_is_held_only_while_its_leader_can_delete_the_key() {
     scheduler.epoch = Some(LATER);
     scheduler.step(&group, Event::Wake);
     assert!(!is_held(&mut scheduler, "0stays") && is_held(&mut scheduler, "0last"));
-    assert!(matches!(scheduler.step(&group, Event::StoppedLeading), Some(Action::Reject(_))));
+    assert_matches!(scheduler.step(&group, Event::StoppedLeading), Some(Action::Reject(_)));
     assert!(is_held(&mut scheduler, "0last"));
     scheduler.epoch = None;
-    assert!(matches!(scheduler.step(&group, Event::Wake), Some(Action::Read(_))));
+    assert_matches!(scheduler.step(&group, Event::Wake), Some(Action::Read(_)));
 }

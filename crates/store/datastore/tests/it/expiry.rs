@@ -1,6 +1,6 @@
 //! Deadlines in a group: ticks, the leader's timer, locks, and shards that move.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use datastore::{Command, Expiry, Response, Store, Timestamp, internals::MAX_KEYS_PER_TICK};
 use layer_suites::{b, direct::value};
@@ -221,7 +221,7 @@ fn leader_admits_a_deadline_only_once_it_knows_the_time() {
     let group = harness.group(1);
     let mut scheduler = LoneScheduler::new(group);
     let with_time = |now| exec((1, now), &[("a", expire_in(5))]);
-    assert!(matches!(scheduler.step(group, arrival(with_time(1))), Some(Action::Reject(_))));
+    assert_matches!(scheduler.step(group, arrival(with_time(1))), Some(Action::Reject(_)));
     scheduler.epoch = Some(Duration::from_micros(700));
     scheduler.wake(group, at(0));
     assert_eq!(scheduler.step(group, arrival(with_time(1))).map(proposal), Some(with_time(700)));

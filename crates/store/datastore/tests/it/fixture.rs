@@ -1,6 +1,6 @@
 //! Test helpers that build the commands of the lower layers, and run a leader.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use datastore::{Command, Response, Store, Timestamp, internals::StoreScheduler};
@@ -50,8 +50,9 @@ pub fn write(client: u64, op: kvpaxos::Command) -> Command {
 /// Applies a plain put, which must succeed.
 pub fn put(group: &mut Store, client: u64, key: &str, value: impl Into<Bytes>) {
     let response = group.apply(write(client, kvpaxos::Command::Put(b(key), value.into())));
-    assert!(
-        matches!(Codec::decode(&response.to_bytes()), Some(shardkv::Response::Done(_))),
+    assert_matches!(
+        Codec::decode(&response.to_bytes()),
+        Some(shardkv::Response::Done(_)),
         "{response:?}"
     );
 }

@@ -1,5 +1,7 @@
 //! The histories of a group's shards: transactions, moves, the budget and shrinking.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use datastore::{
     Command, KeyRange, MAX_HISTORY_BYTES, MAX_PAUSE, MAX_VALUE, Query, QueryResult, Response,
@@ -16,7 +18,7 @@ use crate::fixture::{Ending, Harness, decide, exec, prepare, put};
 
 fn start_watch(group: &mut Store, shards: &[u16]) {
     let response = group.apply(Command::StartWatch(shards.iter().copied().map(ShardId).collect()));
-    assert!(matches!(response, Response::LastVersions(_)), "{response:?}");
+    assert_matches!(response, Response::LastVersions(_));
 }
 
 fn changes(group: &Store, after: &[(u16, u64)]) -> Changes {

@@ -1,5 +1,7 @@
 //! Listing in a group, at its leader, and the merge of several groups' pages.
 
+use std::assert_matches;
+
 use datastore::{KeyRange, Page, Query, QueryResult, Scan, Store};
 use layer_suites::b;
 use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
@@ -61,9 +63,7 @@ fn merge_hands_out_no_key_beyond_an_unread_group() {
         put(harness.group(1), client, key, "v");
     }
     put(harness.group(2), 1, "1a", "v");
-    assert!(
-        matches!(read(harness.group(1), "", 1), QueryResult::Page(_, it) if it == [ShardId(1)])
-    );
+    assert_matches!(read(harness.group(1), "", 1), QueryResult::Page(_, it) if it == [ShardId(1)]);
     let pages = vec![page(harness.group(1), "", 2), page(harness.group(2), "", 2)];
     let scan = Scan::new(KeyRange::default());
     assert_eq!(text(&scan.merge(pages.clone())), "0a 0b >0c");

@@ -1,5 +1,7 @@
 //! Watches: the query, the leader's waiting queries, and the client's position.
 
+use std::assert_matches;
+
 use datastore::Query;
 use datastore::watch::{
     Changes, ChangesQuery, MAX_EXAMINED_CHANGES, MAX_HELD_QUERIES, MAX_HELD_QUERY_BYTES, MAX_HOLD,
@@ -105,7 +107,7 @@ fn held_queries_are_bounded_and_released_when_their_shard_leaves() {
     for _ in 0..=MAX_HELD_QUERIES {
         watchers.hold(Pending::own(&()), query("a", 0), |_| Some(&table), out);
     }
-    assert!(matches!(std::mem::take(out)[..], [Action::Reject(_)]));
+    assert_matches!(std::mem::take(out)[..], [Action::Reject(_)]);
     watchers.on_entry_applied(|_| None, out);
     assert_eq!(released(out).len(), MAX_HELD_QUERIES);
 }

@@ -3,7 +3,7 @@
 //! hyper serves one request at a time, and begins the next only when the reply is sent. A client
 //! that reads nothing therefore costs one reply, until [`IDLE_TIMEOUT`].
 
-use std::{convert::Infallible, pin::pin, sync::Mutex, time::Duration};
+use std::{pin::pin, sync::Mutex, time::Duration};
 
 use axum::{body::Body, extract::Request, response::Response};
 use futures_util::FutureExt;
@@ -40,7 +40,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
         timer.restart(Phase::Responding);
         respond(request.map(Body::new)).map(|response| {
             timer.restart(Phase::Idle);
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         })
     });
 

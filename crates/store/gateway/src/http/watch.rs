@@ -3,7 +3,7 @@
 //! Each event's id is the position after it, so `Last-Event-ID` neither repeats nor skips a change.
 //! The next change is fetched only when the client has room for it, so nothing queues up here.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Extension,
@@ -67,7 +67,7 @@ pub(super) async fn start(
     let account = Arc::clone(&caller.account);
     let watcher = Watcher { caller, prefix, watch, is_resuming, _slot: slot };
     let events = watcher.into_events().take_until(shutdown);
-    let chunks = events.map(move |event| Ok::<_, Infallible>(account.charged(event.into())));
+    let chunks = events.map(move |event| Ok::<_, !>(account.charged(event.into())));
     let body = Body::from_stream(chunks);
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
 }

@@ -6,9 +6,7 @@
 //! With `--groups` there is one exception: if the disk fails during the claim, the new subdirectories
 //! stay. A failed start may also have given the node's cluster id to a replica that had none.
 
-use std::{
-    collections::BTreeSet, convert::Infallible, io, net::SocketAddr, path::PathBuf, time::Duration,
-};
+use std::{collections::BTreeSet, io, net::SocketAddr, path::PathBuf, time::Duration};
 
 use ::gateway::{Monitor, monitor::LocalNode};
 use clap::{Args, Subcommand, builder::FalseyValueParser};
@@ -631,7 +629,7 @@ async fn run_pb(flags: &PbFlags, parts: &Parts, format: Format) -> Result<(), Cl
 }
 
 /// Prints a line whenever a primary/backup server changes its role or view.
-async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallible {
+async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> ! {
     let seed = 1;
     let connections = Connections::new(security::network(), flags.view.0.clone(), seed);
     let start = Instant::now();

@@ -1,7 +1,6 @@
 //! `synod start`: runs a node of the whole store. The crate [`cluster`] does the work.
 
 use std::{
-    convert::Infallible,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -146,7 +145,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
 
 /// Says what to try next and what will not work, once the node at `addr` is ready and a read
 /// through it has succeeded.
-async fn report_ready(addr: Addr, remarks: &[String]) -> Infallible {
+async fn report_ready(addr: Addr, remarks: &[String]) -> ! {
     let read =
         async || Client::connect_over(security::network(), addr.as_str()).await?.get("").await;
     let is_ready = async || {

@@ -424,7 +424,7 @@ impl BackgroundProcess {
 
     /// Returns standard output and standard error so far.
     pub(crate) fn output(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.output).unwrap()).into_owned()
+        String::from_utf8_lossy_owned(fs::read(&self.output).unwrap())
     }
 
     /// Waits until `message` appears after the previous match. Fails at once if the process exits

@@ -30,7 +30,7 @@ fn store_with_history() -> TestCluster {
 }
 
 fn read(store: &TestCluster, name: &str) -> String {
-    String::from_utf8_lossy(&fs::read(store.dir.path().join(name)).unwrap()).into_owned()
+    String::from_utf8_lossy_owned(fs::read(store.dir.path().join(name)).unwrap())
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! Each written value is unique and ends with `;`. A workload's `weights` are the frequencies of
 //! get, put, append, delete and compare-and-swap.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use history_checker::{
     ByteString, Completion, Invocation, Linearizability, Operation, ReturnValue, check,
@@ -259,8 +259,9 @@ fn duplicate_version_is_detected() {
         let version = ops[puts[0]].version;
         ops[*same_key.expect("two puts share a key")].version = version;
         let report = check(&ops, CHECK_TIMEOUT);
-        assert!(
-            matches!(report.linearizability, Linearizability::Illegal(_)),
+        assert_matches!(
+            report.linearizability,
+            Linearizability::Illegal(_),
             "seed {seed}: {report}"
         );
     });

@@ -2,7 +2,7 @@
 //!
 //! A workload's `weights` are the frequencies of get, put, append, delete and compare-and-swap.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use history_checker::{Completion, Linearizability, check};
 
@@ -60,8 +60,9 @@ fn finds_one_wrong_read_among_many_clients() {
         let report = check(&ops, CHECK_TIMEOUT);
         // With deletes in the workload, a missing value may be legal.
         if weights[3] == 0 {
-            assert!(
-                matches!(report.linearizability, Linearizability::Illegal(_)),
+            assert_matches!(
+                report.linearizability,
+                Linearizability::Illegal(_),
                 "{weights:?}: {report}"
             );
         }

@@ -1,6 +1,9 @@
 //! Verdicts, counts and counterexamples for hand-written histories.
 
-use std::time::{Duration, Instant};
+use std::{
+    assert_matches,
+    time::{Duration, Instant},
+};
 
 use history_checker::{
     Invocation, LimitExceeded, Linearizability, Operation, ReturnValue, StepKind, TxnStep, check,
@@ -52,10 +55,10 @@ fn vacuous_check_does_not_pass() {
 fn unknown_write_applies_after_its_call_or_never() {
     let read = get(2, 2, 30).completed(40, returned("x"));
     assert!(check(&[put(1, 1, 10, "x"), read.clone()], CHECK_TIMEOUT).passed());
-    assert!(matches!(
+    assert_matches!(
         check(&[put(1, 1, 41, "x"), read], CHECK_TIMEOUT).linearizability,
         Linearizability::Illegal(_)
-    ));
+    );
     let read_missing = get(2, 2, 30).completed(40, ReturnValue::Value(None));
     assert!(check(&[put(1, 1, 10, "x"), read_missing], CHECK_TIMEOUT).passed());
 }
@@ -63,7 +66,7 @@ fn unknown_write_applies_after_its_call_or_never() {
 #[test]
 fn failed_write_has_no_effect() {
     let ops = [put(1, 1, 10, "x").failed(20), get(2, 2, 15).completed(40, returned("x"))];
-    assert!(matches!(check(&ops, CHECK_TIMEOUT).linearizability, Linearizability::Illegal(_)));
+    assert_matches!(check(&ops, CHECK_TIMEOUT).linearizability, Linearizability::Illegal(_));
 }
 
 #[test]
@@ -71,10 +74,10 @@ fn program_order_breaks_timestamp_ties() {
     let write = put(1, 1, 10, "x").completed(20, ReturnValue::Done);
     let missing = ReturnValue::Value(None);
     let same_client = [write.clone(), get(2, 1, 20).completed(30, missing.clone())];
-    assert!(matches!(
+    assert_matches!(
         check(&same_client, CHECK_TIMEOUT).linearizability,
         Linearizability::Illegal(_)
-    ));
+    );
     let other_client = [write, get(2, 2, 20).completed(30, missing)];
     assert!(check(&other_client, CHECK_TIMEOUT).passed());
 }
@@ -136,7 +139,7 @@ fn keys_written_by_transactions_are_skipped_and_counted() {
     assert_eq!((report.linearizability, report.counts.skipped_keys), (Linearizability::Ok, 1));
     assert_eq!((report.counts.transactions, report.counts.checked_reads), (1, 0));
     let report = check(&[txn(StepKind::Read), put(1, 1, 1, "y"), read], CHECK_TIMEOUT);
-    assert!(matches!(report.linearizability, Linearizability::Illegal(_)));
+    assert_matches!(report.linearizability, Linearizability::Illegal(_));
 }
 
 /// Returns a history with a huge search space: 60 concurrent compare-and-swaps on four values, then
@@ -165,11 +168,9 @@ fn timeout_yields_unknown_verdict() {
     let started = Instant::now();
     let report = check(&ops, Duration::ZERO);
     assert!(started.elapsed() < Duration::from_secs(5));
-    assert!(
-        matches!(
-            report.linearizability,
-            Linearizability::Unknown(LimitExceeded::Deadline { keys: 1 })
-        ),
+    assert_matches!(
+        report.linearizability,
+        Linearizability::Unknown(LimitExceeded::Deadline { keys: 1 }),
         "{report}"
     );
     assert!(!report.passed());

@@ -2,7 +2,7 @@
 //!
 //! The keys that begin with 2 are in group 1, those with 3 in group 2, and those with 4 in group 3.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use layer_suites::{
     Layer, b,
@@ -76,7 +76,7 @@ pub fn status(
 fn commit_without_decision(cluster: &mut ShardedCluster, client: usize, keys: &[&str]) {
     let txn = cluster.submit_txn(client, on_each_key(keys, Op::Put(b("new"))));
     poll_until(cluster, |cluster| cluster.has_outcome(txn));
-    assert!(matches!(cluster.outcome(txn), Some(Outcome::Committed(_))));
+    assert_matches!(cluster.outcome(txn), Some(Outcome::Committed(_)));
 }
 
 #[test]
@@ -141,10 +141,7 @@ fn at_the_limit_of_unfinished_transactions_only_those_of_the_silent_group_are_re
             let handles = [["2a", "4a"], ["4b", "4c"]]
                 .map(|keys| write_without_outcome(&mut cluster, client, &keys));
             let refused = write(&mut cluster, client, &["2", "4"]);
-            assert!(
-                matches!(refused, Err(Error::Store(shardkv::Error::Unreachable(_)))),
-                "{refused:?}"
-            );
+            assert_matches!(refused, Err(Error::Store(shardkv::Error::Unreachable(_))));
             assert_eq!(write(&mut cluster, client, &["2", "3"]), Ok(()));
 
             cluster.start_group(3);
@@ -171,7 +168,7 @@ fn client_with_a_map_from_before_the_first_group_waits_for_the_shardmaster() {
         cluster.run_for(3 * shardkv::Limits::DEFAULT.master_timeout);
         cluster.start_group(0);
         cluster.wait_for_outcomes(&[txn], Duration::from_secs(10));
-        assert!(matches!(cluster.outcome(txn), Some(Outcome::Committed(_))));
+        assert_matches!(cluster.outcome(txn), Some(Outcome::Committed(_)));
     });
 }
 
@@ -218,7 +215,7 @@ fn transaction_that_writes_nothing_is_abandoned_when_a_group_is_silent() {
         silence(&mut cluster);
         let read = on_each_key(&["2", "4"], Op::Get);
         let result = cluster.run_async(client, async |client| client.txn(read).await);
-        assert!(matches!(result, Err(Error::Store(shardkv::Error::Unreachable(_)))), "{result:?}");
+        assert_matches!(result, Err(Error::Store(shardkv::Error::Unreachable(_))));
         assert_eq!(write(&mut cluster, other, &["2"]), Ok(()));
     });
 }

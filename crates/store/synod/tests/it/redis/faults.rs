@@ -2,6 +2,7 @@
 //! The counters also go through gateways that are killed, which leaves calls of unknown outcome.
 
 use std::{
+    assert_matches,
     cell::{Cell, RefCell},
     collections::BTreeSet,
     net::SocketAddr,
@@ -187,7 +188,7 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
         tokio::join!(counters, transactions, faults);
 
         let verdict = check_serializable(&run.history.borrow());
-        assert!(matches!(verdict, Serializability::Ok(1..)), "{verdict:?}");
+        assert_matches!(verdict, Serializability::Ok(1..));
     };
     tokio::task::LocalSet::new().run_until(test).await;
 }

@@ -1,6 +1,6 @@
 //! The requests that a program with a client's certificate can send by itself, without the binary.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use cluster::message::Request as NodeRequest;
@@ -158,7 +158,7 @@ async fn node_denies_joining_and_forged_registries() {
             let config = target.config(cluster::SERVICE, None);
             let peers = Peers::<NodeRequest, ()>::new(Arc::clone(&target.network), config);
             let result = peers.call(target.node, $request).await;
-            assert!(matches!(result, Err(CallError::Denied(it)) if it.0 == $role), "{result:?}");
+            assert_matches!(result, Err(CallError::Denied(it)) if it.0 == $role);
         };
     }
     let disk = wal::random_disk_id();

@@ -1,6 +1,6 @@
 //! Clients that mirror a range with a watch, and sometimes restart from their position.
 
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use datastore::{
     Client, Watch, WatchError,
@@ -56,7 +56,7 @@ async fn follow(
     client: &Client,
     mut watch: Watch,
     index: usize,
-) -> Result<Infallible, WatchError> {
+) -> Result<!, WatchError> {
     loop {
         let change = watch.next().await?;
         let restart_range = process.with(move |store, io| {
