@@ -25,6 +25,9 @@ jobs:
           toolchain: ${{ env.RUST_VERSION }}
           components: clippy, rustfmt
       - uses: Swatinem/rust-cache@v2
+      - uses: actions/setup-node@v5
+        with:
+          node-version-file: tests/clients/package.json
       - run: bash .ci/run
 
   macos:
