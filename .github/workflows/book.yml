@@ -30,7 +30,7 @@ jobs:
         with:
           toolchain: ${{ env.RUST_VERSION }}
       - uses: Swatinem/rust-cache@v2
-      - run: cargo install --locked mdbook@0.5.2 lychee@0.23.0
+      - run: cargo install --locked mdbook@0.5.4 lychee@0.25.1
       - run: cargo xtask book
       - name: Check the links of the Markdown files
         run: git ls-files -z '*.md' | xargs -0 lychee --offline --include-fragments --no-progress

@@ -48,7 +48,7 @@ const LAB_INDEX: &str = "docs/lab/index.html";
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     ensure!(
         stdout(Command::new("mdbook").arg("--version")).is_ok(),
-        "cannot run mdbook; install it with `cargo install mdbook --locked --version 0.5.2`"
+        "cannot run mdbook; install it with `cargo install mdbook --locked --version 0.5.4`"
     );
 
     let input = workspace.target.join("book-input");
