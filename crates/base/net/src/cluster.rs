@@ -12,8 +12,8 @@ use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Addr, Identity, Network,
-    handshake::{ConnectionRefusal, HandshakeError, INFO_SERVICE, fetch_info},
+    Addr, Identity, Network, fetch_info,
+    handshake::{ConnectionRefusal, HandshakeError, INFO_SERVICE},
     limits::{
         CONNECT_TIMEOUT, MAX_STARTUP_INTERVAL, MIN_STARTUP_INTERVAL, OVERDUE_CONNECT_TIMEOUT,
     },

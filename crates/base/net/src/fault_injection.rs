@@ -1,4 +1,4 @@
-//! Fault injection for any [`Network`]: partitions, delays, slow links and connection resets.
+//! Fault injection for any [`Network`]: partitions, delays, slow links, connection resets, and names.
 //!
 //! The connecting end applies the faults of both directions, so each fault affects a connection
 //! exactly once.
@@ -9,7 +9,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -23,7 +23,11 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-use crate::{Addr, ByteStream, Connection, Listener, Network, Role, mutex::lock};
+use crate::{
+    Addr, ByteStream, Connection, Freshness, Listener, LookupError, Network, Role,
+    mutex::lock,
+    names::{Answer, NameCache},
+};
 
 /// The maximum number of connections that wait for a partition to heal before they close. Further
 /// ones close immediately.
@@ -42,6 +46,23 @@ struct FaultState {
     cuts: BTreeSet<Direction>,
     isolated: BTreeSet<String>,
     deferred_closes: Vec<DeferredClose>,
+    /// The addresses of the names that do not stand for themselves.
+    names: BTreeMap<Addr, Vec<Addr>>,
+    /// The addresses that a name has for one node, in place of those in `names`.
+    private_names: BTreeMap<(String, Addr), Vec<Addr>>,
+    /// The name server of each node, if it does not simply work.
+    name_servers: BTreeMap<String, NameServer>,
+    /// What each node remembers of the answers of its name server.
+    name_caches: BTreeMap<String, Arc<NameCache>>,
+}
+
+/// How the name server of a node behaves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NameServer {
+    /// The time that each lookup takes.
+    pub delay: Duration,
+    /// Whether each lookup then ends without an answer.
+    pub is_failing: bool,
 }
 
 /// The labels of a link's sender and receiver.
@@ -72,6 +93,8 @@ struct Link {
     delay_nanos: AtomicU64,
     /// The bandwidth, or 0 if it is unlimited.
     bytes_per_second: AtomicU64,
+    /// The size of the largest write that passes, or 0 if there is no limit.
+    max_packet_bytes: AtomicUsize,
     /// The time at which a throttled link will finish sending the bytes queued so far.
     busy_until: Mutex<Option<Instant>>,
     resets: AtomicU64,
@@ -101,6 +124,10 @@ impl FaultInjector {
             cuts: BTreeSet::new(),
             isolated: BTreeSet::new(),
             deferred_closes: Vec::new(),
+            names: BTreeMap::new(),
+            private_names: BTreeMap::new(),
+            name_servers: BTreeMap::new(),
+            name_caches: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)), changes: watch::Sender::new(0) }
     }
@@ -133,7 +160,7 @@ impl FaultInjector {
         self.change(|state| state.isolated.remove(label));
     }
 
-    /// Ends every cut, isolation, delay and bandwidth limit.
+    /// Ends every cut, isolation and delay, and every limit on bandwidth and packets.
     pub fn clear(&self) {
         self.change(|state| {
             state.cuts.clear();
@@ -141,6 +168,7 @@ impl FaultInjector {
             for link in state.links.values() {
                 link.delay_nanos.store(0, Ordering::Release);
                 link.bytes_per_second.store(0, Ordering::Release);
+                link.max_packet_bytes.store(0, Ordering::Release);
             }
         });
     }
@@ -158,6 +186,15 @@ impl FaultInjector {
         });
     }
 
+    /// Drops the packets from `from` to `to` that exceed `max_bytes`, as a link with a wrong MTU does.
+    ///
+    /// A connection works until its first larger write, and then stalls in that direction.
+    pub fn limit_packets(&self, from: &str, to: &str, max_bytes: usize) {
+        self.change(|state| {
+            state.link(from, to).max_packet_bytes.store(max_bytes, Ordering::Release)
+        });
+    }
+
     /// Resets all existing connections between `a` and `b`.
     pub fn reset(&self, a: &str, b: &str) {
         self.change(|state| {
@@ -165,6 +202,27 @@ impl FaultInjector {
                 link.resets.fetch_add(1, Ordering::AcqRel);
             }
         });
+    }
+
+    /// Lets `name` stand for `addrs`, or be unknown if there are none. To make an address silent,
+    /// [`isolate`](Self::isolate) it under its own text.
+    pub fn set_addrs(&self, name: &Addr, addrs: &[Addr]) {
+        lock(&self.state).names.insert(name.clone(), addrs.to_vec());
+    }
+
+    /// Like [`set_addrs`](Self::set_addrs), but only for the node called `label`.
+    pub fn set_addrs_for(&self, label: &str, name: &Addr, addrs: &[Addr]) {
+        lock(&self.state).private_names.insert((label.into(), name.clone()), addrs.to_vec());
+    }
+
+    /// Sets how the name server of the node called `label` behaves.
+    pub fn set_name_server(&self, label: &str, server: NameServer) {
+        lock(&self.state).name_servers.insert(label.into(), server);
+    }
+
+    /// Lets the node called `label` forget all answers of its name server, as a new process would.
+    pub fn forget_names(&self, label: &str) {
+        lock(&self.state).name_caches.remove(label);
     }
 
     /// Changes the faults, and lets the streams and connection attempts see the change.
@@ -245,7 +303,15 @@ impl Link {
     }
 
     fn is_instant(&self) -> bool {
-        self.delay().is_zero() && self.bytes_per_second.load(Ordering::Acquire) == 0
+        self.delay().is_zero()
+            && self.bytes_per_second.load(Ordering::Acquire) == 0
+            && self.max_packet_bytes.load(Ordering::Acquire) == 0
+    }
+
+    /// Returns whether a write of `bytes` is too large to pass.
+    fn drops(&self, bytes: &[u8]) -> bool {
+        let limit = self.max_packet_bytes.load(Ordering::Acquire);
+        limit != 0 && bytes.len() > limit
     }
 
     /// Occupies the link with `bytes`, and returns the time at which they arrive.
@@ -300,6 +366,28 @@ impl FaultyNetwork {
     fn new(network: Arc<dyn Network>, label: &str, faults: FaultInjector) -> Self {
         Self { network, label: label.to_owned(), faults }
     }
+
+    /// Starts to ask this node's name server for `name`.
+    fn start_lookup(&self, name: &Addr) -> BoxFuture<'static, Answer> {
+        let state = lock(&self.faults.state);
+        let server = state.name_servers.get(&self.label).copied().unwrap_or_default();
+        let private = state.private_names.get(&(self.label.clone(), name.clone()));
+        let addrs =
+            private.or(state.names.get(name)).cloned().unwrap_or_else(|| vec![name.clone()]);
+
+        Box::pin(async move {
+            if !server.delay.is_zero() {
+                tokio::time::sleep(server.delay).await;
+            }
+            if server.is_failing {
+                Err(LookupError::NoAnswer("an injected fault".to_owned()))
+            } else if addrs.is_empty() {
+                Err(LookupError::UnknownHost)
+            } else {
+                Ok(addrs)
+            }
+        })
+    }
 }
 
 impl Network for FaultyNetwork {
@@ -343,6 +431,19 @@ impl Network for FaultyNetwork {
             };
             Ok(Box::new(stream) as Connection)
         })
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        name: &'a Addr,
+        freshness: Freshness,
+    ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
+        let mut state = lock(&self.faults.state);
+        let cache = state.name_caches.entry(self.label.clone());
+        let cache = Arc::clone(cache.or_insert_with(|| Arc::new(NameCache::new())));
+        Box::pin(
+            async move { Ok(cache.resolve(name, freshness, || self.start_lookup(name)).await?) },
+        )
     }
 }
 
@@ -430,6 +531,9 @@ impl FaultyStream {
             }
             let Some(inner) = self.inner.as_mut() else { break };
             let bytes = ready!(self.send_queue.poll_arrival(cx));
+            if self.outbound.drops(bytes) {
+                return Poll::Pending;
+            }
             let count = ready!(Pin::new(inner).poll_write(cx, bytes))?;
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -491,7 +595,11 @@ impl AsyncRead for FaultyStream {
             return Poll::Ready(Ok(()));
         }
 
-        let arrived = ready!(self.recv_queue.poll_arrival(cx));
+        let this = &mut *self;
+        let arrived = ready!(this.recv_queue.poll_arrival(cx));
+        if this.inbound.drops(arrived) {
+            return Poll::Pending;
+        }
         let count = arrived.len().min(buf.remaining());
         buf.put_slice(&arrived[..count]);
         self.recv_queue.consume(count);

@@ -10,14 +10,14 @@
 //! A connection that does not start with the magic bytes is closed without a reply, unless it starts
 //! like TLS: a reply then shows the caller that this side does not use it.
 
-use std::{collections::BTreeMap, fmt, io, time::Duration};
+use std::{collections::BTreeMap, fmt, io};
 
 use protocol::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    Addr, Denied, Network,
+    Addr, Denied,
     limits::{MAX_HELLO_FRAME, MAX_SERVICE_NAME},
 };
 
@@ -209,21 +209,6 @@ where
         }
         Err(error) => Err(error),
     }
-}
-
-/// Connects to `addr` only to run the handshake.
-///
-/// # Errors
-///
-/// If there is no reply within `time_limit`, or as [`client_handshake`].
-pub async fn fetch_info(
-    network: &dyn Network,
-    addr: &Addr,
-    hello: &Hello,
-    time_limit: Duration,
-) -> Result<NodeInfo, HandshakeError> {
-    let fetch = async { client_handshake(&mut network.connect(addr).await?, hello).await };
-    tokio::time::timeout(time_limit, fetch).await.map_err(io::Error::from)?
 }
 
 /// Reads the client's [`Hello`]. The caller must apply a timeout.

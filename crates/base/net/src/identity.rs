@@ -16,8 +16,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Addr, Connection,
-    handshake::{self, ConnectionRefusal, HandshakeError, Hello, NodeInfo},
+    Addr,
+    handshake::{ConnectionRefusal, HandshakeError, Hello, NodeInfo},
     limits::{CLUSTER_ID_WAIT, MAX_HELLO_FRAME, MAX_INFO_ADDRS, WAITING_REPORT_DELAY},
     mutex::lock,
 };
@@ -188,19 +188,8 @@ impl Identity {
         }
     }
 
-    /// Runs the caller's side of the handshake with `service` on `node`.
-    pub(crate) async fn handshake(
-        &self,
-        stream: &mut Connection,
-        node: NodeId,
-        service: &str,
-    ) -> Result<(), HandshakeError> {
-        let remote = handshake::client_handshake(stream, &self.hello(service)).await?;
-        // Another node may have taken over the address.
-        if remote.node != node {
-            return Err(HandshakeError::WrongNode { expected: node, found: remote.node });
-        }
-
+    /// Checks that the server which has accepted this caller belongs to the caller's cluster.
+    pub(crate) async fn check_server(&self, remote: &NodeInfo) -> Result<(), HandshakeError> {
         let Some(expected) = remote.cluster else {
             // Only a founder accepts a connection without a cluster id, and only that of a peer.
             if self.0.node.is_none() {

@@ -45,6 +45,8 @@
 //!   stopped reading. A request gets at most one reply, and only its caller receives it.
 //! - **Connections are reopened** on demand, with backoff. A [`Peers`] has at most one connection
 //!   or connection attempt per node.
+//! - **A name works while one of its addresses does,** and while the name server is down, if it has
+//!   answered before.
 //! - **Bad input affects only its own connection.** It cannot crash a node or make it exceed its
 //!   [`limits`]. [`Counters`] records why each connection was closed. An oversized outgoing message
 //!   fails only its call.
@@ -70,7 +72,8 @@
 //!
 //! Follow a request: `peers.rs` sends it, `server.rs` receives it, and `driver.rs` passes it to the
 //! core. [`handshake`] and [`codec`] define the wire format. `identity.rs` decides whom the
-//! handshake admits, and `cluster.rs` gives a new node its cluster id.
+//! handshake admits, and `cluster.rs` gives a new node its cluster id. `names.rs` and `dial.rs` lead
+//! from a name to a connection.
 //!
 //! ```text
 //! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ DurableCore ─▶ Log
@@ -84,6 +87,7 @@ pub mod codec;
 #[cfg(feature = "testing")]
 pub mod conformance;
 mod counters;
+mod dial;
 mod driver;
 #[cfg(feature = "testing")]
 mod fault_injection;
@@ -92,6 +96,7 @@ mod identity;
 mod keepalive;
 pub mod limits;
 mod mutex;
+mod names;
 mod network;
 mod peers;
 mod role;
@@ -105,13 +110,15 @@ pub use addresses::{HostPort, NodeAddrs, ParseAddrsError};
 pub use admission::{raise_open_file_limit, set_open_file_limit};
 pub use cluster::{IdentityError, Parent, check_addresses, learn_cluster};
 pub use counters::Counters;
+pub use dial::fetch_info;
 pub use driver::{
     DriverConfig, Inbox, InboxClosed, InboxReceiver, NoPeers, PeerTransport, drive, inbox,
 };
 #[cfg(feature = "testing")]
-pub use fault_injection::{FaultInjector, FaultyNetwork};
+pub use fault_injection::{FaultInjector, FaultyNetwork, NameServer};
 pub use identity::Identity;
 pub use limits::ConnectionLimits;
+pub use names::{Freshness, LookupError};
 pub use network::{
     Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork, configure_accepted,
     listen_when_free, unread,

@@ -95,6 +95,19 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// two dead name servers, each of which delays a lookup by 5 s.
 pub const OVERDUE_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The time in which a node answers the first call of a new connection, if a round trip takes 300 ms. It
+/// covers five round trips: the lookup of the name, TCP, TLS, the handshake and the call.
+pub const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a connection waits for the name server, if that has answered for the same name before.
+pub const LOOKUP_PATIENCE: Duration = Duration::from_millis(100);
+
+/// The number of names whose addresses a process remembers. It forgets the one that was used longest ago.
+pub const MAX_NAMES: usize = 1024;
+
+/// The time after which a connection also tries the next address of a name, as in RFC 8305.
+pub const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+
 /// The backoff after the first failed connection attempt. Each further failure doubles it.
 pub const MIN_BACKOFF: Duration = Duration::from_millis(20);
 

@@ -18,7 +18,11 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::{Role, mutex::lock};
+use crate::{
+    Freshness, Role,
+    mutex::lock,
+    names::{NameCache, start_system_lookup},
+};
 
 /// A listening address, such as `host:port`. Each [`Network`] defines its own syntax.
 ///
@@ -160,6 +164,18 @@ pub trait Network: Send + Sync + 'static {
     /// Connects to `addr`. Fails with `ConnectionRefused` if there is no listener, and with
     /// `NotFound` if the host is unknown.
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>>;
+
+    /// Returns the addresses that `name` stands for, in the order in which to try them. Fails with
+    /// `NotFound` if the host is unknown, and with another kind if the name server gives no answer.
+    ///
+    /// By default a name is its own only address. A network that wraps another must pass this call on.
+    fn resolve<'a>(
+        &'a self,
+        name: &'a Addr,
+        _freshness: Freshness,
+    ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
+        Box::pin(async { Ok(vec![name.clone()]) })
+    }
 }
 
 /// Listens on `addr`, and waits for up to half a second while that address is in use.
@@ -205,6 +221,18 @@ impl Network for TcpNetwork {
             let stream = TcpStream::connect(addr.as_str()).await.map_err(describe)?;
             configure_socket(stream)
         })
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        name: &'a Addr,
+        freshness: Freshness,
+    ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
+        // The name server is that of the whole process, and so is what it has answered.
+        static NAMES: NameCache = NameCache::new();
+        Box::pin(
+            async move { Ok(NAMES.resolve(name, freshness, || start_system_lookup(name)).await?) },
+        )
     }
 }
 

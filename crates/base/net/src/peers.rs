@@ -20,6 +20,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    io,
     marker::PhantomData,
     pin::pin,
     sync::{
@@ -45,7 +46,8 @@ use crate::{
     PeerTransport, Retries, RpcService, Server,
     codec::{ClientCodec, Decode, Incoming, Outgoing, REPLY_TOO_LARGE},
     context_until,
-    handshake::HandshakeError,
+    dial::dial,
+    handshake::{HandshakeError, NodeInfo},
     keepalive::{Keepalive, Ping, TypedPing},
     limits::{
         CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_ATTEMPT_TIMEOUT, MAX_BACKOFF,
@@ -77,6 +79,8 @@ pub struct PeersConfig<Q> {
 pub struct Peers<Q, R> {
     pool: Arc<ConnectionPool>,
     call_timeout: fn(&Q) -> Duration,
+    /// See [`with_min_timeout`](Self::with_min_timeout).
+    min_timeout: Duration,
     ping: Option<Arc<dyn Ping>>,
     reply: PhantomData<fn() -> R>,
 }
@@ -144,6 +148,7 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
         Self {
             pool: Arc::new(ConnectionPool { shared }),
             call_timeout,
+            min_timeout: Duration::ZERO,
             ping: None,
             reply: PhantomData,
         }
@@ -179,6 +184,15 @@ impl PeerTable {
     }
 }
 
+impl<Q, R> Peers<Q, R> {
+    /// Lets each single [call](PeerTransport::call) wait for at least `timeout`, up to
+    /// [`MAX_ATTEMPT_TIMEOUT`]. The connections stay the same.
+    #[must_use]
+    pub fn with_min_timeout(self, timeout: Duration) -> Self {
+        Self { min_timeout: timeout.min(MAX_ATTEMPT_TIMEOUT), ..self }
+    }
+}
+
 impl<Q, R> Clone for Peers<Q, R> {
     fn clone(&self) -> Self {
         Self { pool: Arc::clone(&self.pool), ping: self.ping.clone(), ..*self }
@@ -199,7 +213,7 @@ impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for Peers<Q,
         to: NodeId,
         request: Q,
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
-        let timeout = (self.call_timeout)(&request);
+        let timeout = (self.call_timeout)(&request).max(self.min_timeout);
         let limits = CallLimits { timeout, is_extended: false, give_up_at: None, ping: None };
         self.pool.send(to, Outgoing::new(request), limits).map_ok(Incoming::downcast)
     }
@@ -306,6 +320,27 @@ impl ConnectionPool {
         if let Some(old) = table.peers.insert(node, Peer::new(addr)) {
             old.close();
         }
+    }
+
+    /// Connects to whichever node is at `addr`, and returns its id, under which it can then be called.
+    ///
+    /// The calls use this very connection, so `addr` may be a balancer that chooses another node each
+    /// time.
+    ///
+    /// # Errors
+    ///
+    /// If the connection fails, or takes longer than `time_limit`.
+    pub async fn connect_to_any(
+        &self,
+        addr: &Addr,
+        time_limit: Duration,
+    ) -> Result<NodeId, HandshakeError> {
+        let opened = timeout(time_limit, self.shared.open(addr, None)).await;
+        let (stream, info) = opened.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+
+        self.set_addr(info.node, addr.clone());
+        self.shared.on_connect_result(info.node, addr.clone(), Ok(stream));
+        Ok(info.node)
     }
 
     /// Returns the identity of the caller.
@@ -517,16 +552,27 @@ impl Shared {
         let shared = Arc::clone(&self);
         let target = addr.clone();
         let mut attempt = Box::pin(async move {
-            let mut stream = shared.network.connect(&target).await?;
-            shared.identity.handshake(&mut stream, node, &shared.service).await?;
+            let (stream, _) = shared.open(&target, Some(node)).await?;
             Ok(stream)
         });
 
         let connected = timeout(CONNECT_TIMEOUT, &mut attempt).await.unwrap_or_else(|_| {
             self.keep_overdue_attempt(node, addr.clone(), attempt);
-            Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into()))
+            Err(HandshakeError::Io(io::ErrorKind::TimedOut.into()))
         });
         self.on_connect_result(node, addr, connected);
+    }
+
+    /// Opens a connection to `node` or, with `None`, to whichever node is at `addr`.
+    async fn open(
+        &self,
+        addr: &Addr,
+        node: Option<NodeId>,
+    ) -> Result<(Connection, NodeInfo), HandshakeError> {
+        let hello = self.identity.hello(&self.service);
+        let (stream, info) = dial(&*self.network, addr, &hello, node).await?;
+        self.identity.check_server(&info).await?;
+        Ok((stream, info))
     }
 
     /// Lets `attempt` continue in the background, unless an earlier one is still running there.

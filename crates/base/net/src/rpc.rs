@@ -64,6 +64,13 @@ impl ConnectError {
         error.kind() == io::ErrorKind::ConnectionRefused
     }
 
+    /// Returns whether the attempt took too long, without an answer of any kind.
+    #[must_use]
+    pub fn is_timeout(&self) -> bool {
+        let HandshakeError::Io(error) = &self.cause else { return false };
+        error.kind() == io::ErrorKind::TimedOut
+    }
+
     /// Returns whether the address is wrong, so that waiting cannot help. A closed port is not such
     /// a case, because its node may be starting.
     #[must_use]
@@ -119,15 +126,18 @@ pub enum CallError {
 }
 
 impl CallError {
+    /// Returns whether the peer's machine has answered that nothing listens at the address.
+    #[must_use]
+    pub fn is_port_closed(&self) -> bool {
+        matches!(self, Self::NotConnected(Some(error)) if error.is_port_closed())
+    }
+
     /// Returns whether connecting took too long. The attempt continues, so a later call may succeed.
     #[must_use]
     pub fn is_connect_timeout(&self) -> bool {
         match self {
             Self::NotConnected(None) => true,
-            Self::NotConnected(Some(error)) => {
-                let HandshakeError::Io(cause) = &error.cause else { return false };
-                cause.kind() == io::ErrorKind::TimedOut
-            }
+            Self::NotConnected(Some(error)) => error.is_timeout(),
             _ => false,
         }
     }

@@ -15,7 +15,8 @@ use tokio::{io::AsyncReadExt, time::timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::{
-    Addr, Connection, Listener, Network, Role, admission::WarningLimiter, limits::HANDSHAKE_TIMEOUT,
+    Addr, Connection, Freshness, Listener, Network, Role, admission::WarningLimiter,
+    limits::HANDSHAKE_TIMEOUT,
 };
 pub use certificates::{CA_FILE, CertificateError, Certificates, RELOAD_INTERVAL, file_names};
 use stream::{SecuredStream, explain};
@@ -58,6 +59,14 @@ impl Network for Tls {
             let stream = connector.connect(name, stream).await.map_err(explain)?;
             Ok(Box::new(SecuredStream::open(stream.into(), Role::Node)) as Connection)
         })
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        name: &'a Addr,
+        freshness: Freshness,
+    ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
+        self.network.resolve(name, freshness)
     }
 }
 

@@ -10,11 +10,7 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use net::{
-    Addr, Identity, Network,
-    handshake::{INFO_SERVICE, fetch_info},
-    limits::CONNECT_TIMEOUT,
-};
+use net::{Addr, Identity, Network, fetch_info, handshake::INFO_SERVICE, limits::CONNECT_TIMEOUT};
 use paxos::{
     Membership,
     agreement::{self, Ballot, Record},

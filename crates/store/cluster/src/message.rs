@@ -9,8 +9,7 @@ use std::{
 use futures_util::future::join_all;
 use net::{
     Addr, CallError, ConnectionLimits, Identity, Network, PeerTransport, Peers, PeersConfig, Role,
-    handshake::{INFO_SERVICE, fetch_info},
-    limits::CONNECT_TIMEOUT,
+    fetch_info, handshake::INFO_SERVICE, limits::CONNECT_TIMEOUT,
 };
 use protocol::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};

@@ -9,10 +9,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use net::{
-    Addr, Identity, Network,
-    handshake::{INFO_SERVICE, fetch_info},
-};
+use net::{Addr, Identity, Network, fetch_info, handshake::INFO_SERVICE};
 use paxosrsm::{StateMachine, message::NodeStatus, sessions::Sessions};
 use protocol::{Gid, NodeId};
 

@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use net::{
-    Addr, Connection, Listener, Network,
+    Addr, Connection, Freshness, Listener, Network,
     handshake::read_hello,
     limits::{HANDSHAKE_TIMEOUT, MAX_HANDSHAKES, MIN_ACCEPT_BACKOFF},
 };
@@ -105,6 +105,14 @@ impl Network for Router {
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
         self.network.connect(addr)
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        name: &'a Addr,
+        freshness: Freshness,
+    ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
+        self.network.resolve(name, freshness)
     }
 }
 

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, io, str::FromStr, time::Duration};
 use cluster::DEFAULT_ADDR;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{
-    Addr, HostPort, Identity, NodeAddrs,
-    handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
+    Addr, HostPort, Identity, NodeAddrs, fetch_info,
+    handshake::{HandshakeError, INFO_SERVICE, NodeInfo},
 };
 use paxosrsm::{Service, StateMachine};
 use protocol::{ClusterId, NodeId};

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use net::{Addr, Connection, FaultyNetwork, Listener, Network, Role};
+use net::{Addr, Connection, FaultyNetwork, Freshness, Listener, Network, Role};
 use protocol::Rng;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
@@ -54,6 +54,14 @@ impl Network for HashedNetwork {
                 result => Ok(HashedStream::wrap(result?, self.rng())),
             }
         })
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        name: &'a Addr,
+        freshness: Freshness,
+    ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
+        self.inner.resolve(name, freshness)
     }
 }
 

@@ -4,10 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use layer_suites::{Layer, Parts, Service, TestCluster};
 use lockmgr::{LockerOptions, Policy, Session};
-use net::{
-    Addr, Identity, MemoryNetwork,
-    handshake::{INFO_SERVICE, fetch_info},
-};
+use net::{Addr, Identity, MemoryNetwork, fetch_info, handshake::INFO_SERVICE};
 use protocol::{ClusterId, NodeId};
 
 const WAIT: Duration = Duration::from_secs(10);

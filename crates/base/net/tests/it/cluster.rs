@@ -4,8 +4,8 @@ use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{
     Addr, ConnectionLimits, Identity, IdentityError, MemoryNetwork, Network, Parent, RunningNode,
-    Server, check_addresses,
-    handshake::{ConnectionRefusal, HandshakeError, Hello, INFO_SERVICE, fetch_info},
+    Server, check_addresses, fetch_info,
+    handshake::{ConnectionRefusal, HandshakeError, Hello, INFO_SERVICE},
     learn_cluster,
 };
 use protocol::{ClusterId, NodeId};

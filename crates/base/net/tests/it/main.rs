@@ -13,6 +13,7 @@ mod golden;
 mod handshake;
 mod keepalive;
 mod malformed_input;
+mod names;
 mod networks;
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;

@@ -8,8 +8,8 @@ use std::{
 
 use net::{
     Addr, CallError, ConnectionLimits, Denied, Identity, MemoryNetwork, Network, Role, RpcService,
-    Server, TcpNetwork, Tls, conformance,
-    handshake::{INFO_SERVICE, fetch_info},
+    Server, TcpNetwork, Tls, conformance, fetch_info,
+    handshake::INFO_SERVICE,
     limits::{HANDSHAKE_TIMEOUT, MAX_HANDSHAKES},
     tls::{CA_FILE, Certificates, file_names},
 };

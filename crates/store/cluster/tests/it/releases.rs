@@ -15,10 +15,7 @@ use cluster::{
     storage::Storage,
 };
 use lockmgr::{LockMode, LockSpec, LockStateMachine, Session};
-use net::{
-    Identity,
-    handshake::{VersionRange, fetch_info},
-};
+use net::{Identity, fetch_info, handshake::VersionRange};
 use paxosrsm::{Codec, StateMachine, client::Connections, sessions::Sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{

@@ -11,8 +11,7 @@ use datastore::{
 };
 use net::{
     Addr, CallError, ConnectionLimits, Denied, Identity, Network, PeerTransport, Peers,
-    PeersConfig, Role,
-    handshake::{INFO_SERVICE, fetch_info},
+    PeersConfig, Role, fetch_info, handshake::INFO_SERVICE,
 };
 use paxos::MembershipChange;
 use paxosrsm::{
