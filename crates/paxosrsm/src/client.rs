@@ -236,6 +236,12 @@ impl<V> Connections<V> {
         Connections { peers, group, servers, directory, service: PhantomData }
     }
 
+    /// Lets each single call, such as [`status`](Self::status), wait for at least `timeout`.
+    #[must_use]
+    pub fn with_min_timeout(self, timeout: Duration) -> Self {
+        Self { peers: self.peers.with_min_timeout(timeout), ..self }
+    }
+
     /// Returns connections to the same servers that share no socket with these, so that calls which
     /// wait for long do not hold up the others.
     #[must_use]

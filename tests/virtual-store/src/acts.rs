@@ -4,6 +4,7 @@ use std::{rc::Rc, time::Duration};
 
 use cluster::registry::{FIRST_SET, GroupId};
 use futures_util::future::join_all;
+use protocol::Gid;
 use tokio::time::sleep;
 use virtual_hardware::{disk::Condition, event_log::tell};
 
@@ -34,9 +35,11 @@ pub enum Act {
     BreakNode,
     CutLinks,
     LoseMajority,
+    CutFollowers,
+    FailNames,
 }
 
-pub const ACTS: [Act; 10] = [
+pub const ACTS: [Act; 12] = [
     Act::Wait,
     Act::Add,
     Act::Remove,
@@ -47,13 +50,22 @@ pub const ACTS: [Act; 10] = [
     Act::BreakNode,
     Act::CutLinks,
     Act::LoseMajority,
+    Act::CutFollowers,
+    Act::FailNames,
 ];
 
 impl Act {
     /// Returns whether faults may happen at the same time. The other acts have a check that needs the rest
     /// of the store to work.
     pub fn allows_faults(self) -> bool {
-        !matches!(self, Self::BreakNode | Self::CutLinks | Self::LoseMajority)
+        !matches!(
+            self,
+            Self::BreakNode
+                | Self::CutLinks
+                | Self::LoseMajority
+                | Self::CutFollowers
+                | Self::FailNames
+        )
     }
 }
 
@@ -71,6 +83,8 @@ impl World {
             Act::BreakNode => self.break_node().await,
             Act::CutLinks => self.cut_links().await,
             Act::LoseMajority => self.lose_majority().await,
+            Act::CutFollowers => self.cut_followers().await,
+            Act::FailNames => self.fail_names().await,
         }
     }
 
@@ -223,13 +237,49 @@ impl World {
         self.outage(&machine, outage, check).await;
     }
 
-    /// Cuts a leader off from some other machines, and checks what the ready nodes serve meanwhile.
-    async fn cut_links(&self) {
-        let set = self.random_set();
+    /// Returns the machine that leads the shards of `set` or, during an election, any machine of the set.
+    async fn leader_of(&self, set: Gid) -> Rc<Machine> {
         let view = self.admin().await.expect("a node").overview().await;
         let leader =
             view.leader(GroupId::Shards(set)).and_then(|leader| self.machine_of(leader.node));
-        let machine = leader.unwrap_or_else(|| self.pick(&self.machines()));
+        leader.unwrap_or_else(|| self.pick(&self.machines_of(Some(set))))
+    }
+
+    /// Cuts a follower off from other followers, which no leader notices, and checks meanwhile what the
+    /// store claims to survive.
+    async fn cut_followers(&self) {
+        let set = self.random_set();
+        let leader = self.leader_of(set).await;
+        let mut followers = self.machines_of(Some(set));
+        followers.retain(|machine| !Rc::ptr_eq(machine, &leader));
+        let followers = self.some_of(followers, 2, 4);
+        let Some((machine, others @ [_, ..])) = followers.split_first() else { return };
+
+        let check = async {
+            self.wait_up_to(15_000).await;
+            self.check_claims_despite_cut(&leader, machine, others).await;
+        };
+        let cut = self.pick(&[Cut::Both, Cut::Outward, Cut::Inward]);
+        self.partition(machine, others, cut, check).await;
+    }
+
+    /// Lets all name servers fail, and then a leader. The other nodes must go on serving.
+    async fn fail_names(&self) {
+        let leader = self.leader_of(self.random_set()).await;
+        let check = async {
+            self.wait_up_to(3000).await;
+            tell(&format!("{leader} crashes"));
+            leader.crash().await;
+            self.check_running_nodes_serve().await;
+        };
+        self.name_server_outage(&self.machines(), check).await;
+        self.start(&leader);
+    }
+
+    /// Cuts a leader off from some other machines, and checks what the ready nodes serve meanwhile.
+    async fn cut_links(&self) {
+        let set = self.random_set();
+        let machine = self.leader_of(set).await;
 
         let mut others = self.machines();
         others.retain(|other| !Rc::ptr_eq(other, &machine));

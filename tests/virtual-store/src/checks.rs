@@ -106,9 +106,13 @@ impl World {
 
     /// Requires a healthy store to survive the loss that its `report` claims, and to have lost no key.
     pub async fn check_survives_loss(&self, report: &Report) {
-        let victims = self.tolerated_victims(report);
+        self.check_survives_loss_of(&self.tolerated_victims(report)).await;
+    }
+
+    /// Requires the store to serve all keys after the crash of `victims`, and then starts them again.
+    pub async fn check_survives_loss_of(&self, victims: &[Rc<Machine>]) {
         let client = self.operator_client().await;
-        let lost_names = names(&victims);
+        let lost_names = names(victims);
         tell(&format!("the store must survive the crash of {lost_names}"));
         join_all(victims.iter().map(|victim| victim.crash())).await;
 
@@ -117,13 +121,13 @@ impl World {
             join_all(constant_keys().map(|key| client.get(key))).await.into_iter().collect()
         };
         let values: Vec<_> = retry(read).await.unwrap_or_else(|error| {
-            panic!("truth: the store was healthy, but fails without {lost_names}: {error}")
+            panic!("truth: the store has claimed to survive it, but fails without {lost_names}: {error}")
         });
         let lost = values.iter().filter(|value| value.is_none()).count();
         assert!(lost == 0 || self.has_lost_keys.get(), "{lost} constant keys are lost");
 
         self.check_safe_to_stop().await;
-        for victim in &victims {
+        for victim in victims {
             self.start(victim);
         }
     }
@@ -147,6 +151,17 @@ impl World {
                 node.0
             );
         }
+    }
+
+    /// Requires the client of each running node to work.
+    pub async fn check_running_nodes_serve(&self) {
+        let check = async |machine: Rc<Machine>| {
+            let Some(client) = machine.client.borrow().clone() else { return };
+            if let Err(error) = retry(async || self.workload.try_client(&client).await).await {
+                panic!("names: the client of {machine} does not work: {error}");
+            }
+        };
+        join_all(self.machines().into_iter().map(check)).await;
     }
 
     pub async fn operator_client(&self) -> Client {

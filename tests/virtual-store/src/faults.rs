@@ -1,16 +1,17 @@
-//! Faults of links, processes, disks and clocks. Each lasts for a given time, and loses no disk.
+//! Faults of links, names, processes, disks and clocks. Each lasts for a given time, and loses no disk.
 
 use std::{ops::Range, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use cluster::{Client, registry::FIRST_SET};
 use futures_util::future::join_all;
+use net::NameServer;
 use protocol::Gid;
 use tokio::time::{sleep, timeout};
 use virtual_hardware::{disk::Condition, event_log::tell};
 
 use crate::{
     machine::Machine,
-    world::{World, names},
+    world::{DEAD_ADDR, World, names},
 };
 
 /// A fault of one machine that keeps its replicas from working.
@@ -124,6 +125,9 @@ impl World {
     pub async fn random_fault(&self, time: Duration) {
         let machine = self.pick(&self.machines());
         let end = sleep(time);
+        if self.chance(150) {
+            return self.name_server_outage(&self.some_of(self.machines(), 1, 12), end).await;
+        }
         match self.rng().below(10) {
             0..4 => self.outage(&machine, self.pick(&OUTAGES), end).await,
             4 => self.outage(&machine, Outage::Disk(Condition::Full), end).await,
@@ -221,6 +225,42 @@ impl World {
     fn heal(&self, machine: &Machine, hosts: &[String], cut: Cut) {
         for (from, to) in cut.links(machine, hosts) {
             self.links.heal(from, to);
+        }
+    }
+
+    /// Lets the name servers of `machines` fail or be slow, until `end` returns.
+    pub async fn name_server_outage(
+        &self,
+        machines: &[Rc<Machine>],
+        end: impl Future<Output = ()>,
+    ) {
+        let delay = Duration::from_millis(self.pick(&[0, 300, 5000]));
+        let server = NameServer { delay, is_failing: delay.is_zero() || self.chance(500) };
+        tell(&format!("fault: {} have {server:?}", names(machines)));
+        for machine in machines {
+            self.links.set_name_server(machine.addr.as_str(), server);
+        }
+
+        end.await;
+
+        tell(&format!("end of the fault of the name servers of {}", names(machines)));
+        for machine in machines {
+            self.links.set_name_server(machine.addr.as_str(), NameServer::default());
+        }
+    }
+
+    /// Puts a dead address first in the names of some machines, until `end` returns.
+    pub async fn dead_addresses(&self, end: impl Future<Output = ()>) {
+        let machines = self.some_of(self.machines(), 1, 7);
+        tell(&format!("fault: the names of {} have a dead address", names(&machines)));
+        for Machine { addr, .. } in machines.iter().map(Rc::as_ref) {
+            self.links.set_addrs(addr, &[DEAD_ADDR.into(), addr.clone()]);
+        }
+
+        end.await;
+
+        for Machine { addr, .. } in machines.iter().map(Rc::as_ref) {
+            self.links.set_addrs(addr, std::slice::from_ref(addr));
         }
     }
 

@@ -13,15 +13,15 @@ use std::{
 
 use cluster::{
     Client, Config, Node, NodeError,
-    probe::{Hosted, Probe, client_obstacle},
+    probe::{Hosted, Probe, Prober, client_obstacle},
     storage::NodeFile,
 };
-use net::{Addr, Network};
+use net::{Addr, FaultInjector, Network};
 use protocol::{Gid, NodeId};
 use tokio::{
     sync::oneshot,
     task::{JoinHandle, spawn_local},
-    time::sleep,
+    time::{Instant, sleep},
 };
 use virtual_hardware::{
     disk::Volume,
@@ -47,7 +47,16 @@ pub struct Machine {
     pub client: RefCell<Option<Client>>,
     /// Whether the process has exited because its cluster has removed it.
     pub is_removed: Cell<bool>,
+    /// The time at which the node has started, while it runs.
+    pub started_at: Cell<Option<Instant>>,
+    links: FaultInjector,
+    /// The prober behind `/ready`. Each process has a new one.
+    prober: RefCell<Rc<Prober>>,
     process: RefCell<Option<Process>>,
+}
+
+fn new_prober(network: &Arc<dyn Network>, addr: &Addr) -> Rc<Prober> {
+    Rc::new(Prober::new(Arc::clone(network), addr.clone(), Hosted::ByRegistry))
 }
 
 struct Process {
@@ -61,9 +70,11 @@ impl Machine {
         addr: Addr,
         zone: &'static str,
         network: Arc<dyn Network>,
+        links: FaultInjector,
         volume: Arc<Volume>,
     ) -> Rc<Self> {
         Rc::new(Self {
+            prober: new_prober(&network, &addr).into(),
             addr,
             zone: zone.into(),
             network,
@@ -71,6 +82,8 @@ impl Machine {
             clock_error: Arc::new(AtomicI64::new(0)),
             client: RefCell::new(None),
             is_removed: Cell::new(false),
+            started_at: Cell::new(None),
+            links,
             process: RefCell::new(None),
         })
     }
@@ -141,6 +154,9 @@ impl Machine {
         mut signal: oneshot::Receiver<()>,
     ) {
         loop {
+            self.prober.replace(new_prober(&self.network, &self.addr));
+            self.links.forget_names(self.addr.as_str());
+            self.started_at.set(Some(Instant::now()));
             let result = match Node::start(config.clone()).await {
                 Ok(mut node) => tokio::select! {
                     result = node.wait() => result,
@@ -153,6 +169,7 @@ impl Machine {
                 Err(error) => Err(error),
             };
 
+            self.started_at.set(None);
             self.client.take();
             match result {
                 Ok(()) | Err(NodeError::Retired(_) | NodeError::Displaced(_)) => {
@@ -188,6 +205,7 @@ impl Machine {
     /// Stops the process with SIGTERM.
     pub async fn stop(&self) {
         let Some(Process { task, terminate }) = self.process.take() else { return };
+        self.started_at.set(None);
         drop(terminate);
         drop(task.await);
         self.client.take();
@@ -209,6 +227,7 @@ impl Machine {
 
     async fn end_process(&self, next_volume: Arc<Volume>) {
         self.volume.replace(next_volume);
+        self.started_at.set(None);
         self.client.take();
         let process = self.process.take();
         if let Some(process) = &process {
@@ -217,12 +236,17 @@ impl Machine {
         sleep(Duration::from_millis(1)).await;
     }
 
+    async fn probe(&self) -> Result<Probe, String> {
+        let prober = Rc::clone(&self.prober.borrow());
+        prober.ask().await
+    }
+
     /// Keeps requiring that the node is not ready as a learner of a set that has no use for one. It is a
     /// learner so briefly that the operator rarely acts at that moment.
     pub async fn check_votes_when_ready(&self) -> ! {
         loop {
             sleep(PROBE_INTERVAL).await;
-            let probe = Probe::ask(&self.network, &self.addr, &Hosted::ByRegistry).await;
+            let probe = self.probe().await;
             let Ok(probe @ Probe { registry: Some(registry), id, .. }) = &probe else { continue };
 
             let is_odd =
@@ -240,7 +264,7 @@ impl Machine {
         let Some(client) = self.client.borrow().clone() else {
             return vec!["its client has not connected".to_owned()];
         };
-        let mut obstacles = match Probe::ask(&self.network, &self.addr, &Hosted::ByRegistry).await {
+        let mut obstacles = match self.probe().await {
             Ok(probe) => probe.obstacles().await,
             Err(cause) => vec![cause],
         };

@@ -7,6 +7,7 @@
 // What happens, and what is required
 mod acts;
 mod checks;
+mod claims;
 mod faults;
 mod gateway;
 mod operator;

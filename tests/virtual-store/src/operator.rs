@@ -140,7 +140,7 @@ impl World {
 
         if let Some(machine) = to_start.into_iter().map(NodeId).find_map(stopped) {
             Some(Step::Start(machine))
-        } else if sentence.contains("if the disks are lost") {
+        } else if sentence.contains("are lost for good") {
             let set = Gid(numbers(sentence)[0].into());
             (self.lost_set.get() == Some(set)).then_some(Step::Recover(set))
         } else if sentence.contains("add a node") || sentence.contains("add nodes") {

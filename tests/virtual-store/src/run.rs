@@ -78,15 +78,16 @@ async fn run_episodes(seed: u64) {
     let world = found_store(first, rng).await;
     let mut remote = world.remote_client().await;
     let mut users = world.random_users().await;
+    let observer = world.add_observer();
+    world.check_status_from_afar(&observer).await;
 
     for episode in 0..EPISODES {
         let act = if episode == 0 { first } else { world.pick(&ACTS) };
         tell(&format!("episode {episode}: {act:?}"));
-        // A lone voter, as after a recovery, uses its own clock.
-        if act != Act::LoseMajority && world.chance(250) {
-            world.wrong_clock(disturb(&world, act)).await;
-        } else {
-            disturb(&world, act).await;
+        tokio::select! {
+            biased;
+            () = disturb_throughout(&world, act) => {}
+            never = world.keep_checking_status(&observer) => never,
         }
         end_episode(&world, &mut remote, &mut users).await;
     }
@@ -182,6 +183,18 @@ async fn end_episode(world: &World, remote: &mut RemoteClient, users: &mut Rando
     world.keep_users_connected(users).await;
     world.check_survives_loss(&report).await;
     world.converge().await;
+}
+
+/// Like [`disturb`], and may add a fault that lasts throughout.
+async fn disturb_throughout(world: &World, act: Act) {
+    // A lone voter, as after a recovery, uses its own clock.
+    if act != Act::LoseMajority && world.chance(250) {
+        world.wrong_clock(disturb(world, act)).await;
+    } else if world.chance(250) {
+        world.dead_addresses(disturb(world, act)).await;
+    } else {
+        disturb(world, act).await;
+    }
 }
 
 /// Performs `act`, with up to three faults.

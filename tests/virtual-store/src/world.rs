@@ -22,6 +22,8 @@ pub const DOWN_AFTER: Duration = Duration::from_secs(10);
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// The range of the latency of a link.
 const LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(4);
+/// An address at which nothing ever answers.
+pub const DEAD_ADDR: &str = "dead:7001";
 
 pub type Machines = Vec<Rc<Machine>>;
 
@@ -45,8 +47,10 @@ pub struct World {
 
 impl World {
     pub fn new(options: Config, placement: Placement, rng: Rng) -> Self {
+        let links = FaultInjector::new();
+        links.isolate(DEAD_ADDR);
         Self {
-            links: FaultInjector::new(),
+            links,
             workload: Rc::new(Workload::new(rng.fork(1))),
             options: options.into(),
             placement,
@@ -112,7 +116,8 @@ impl World {
     pub fn add_machine(&self, zone: &'static str, volume: Arc<Volume>) -> Rc<Machine> {
         self.last_machine.update(|number| number + 1);
         let addr = format!("db{}:7001", self.last_machine.get());
-        let machine = Machine::new(addr.as_str().into(), zone, self.add_host(&addr), volume);
+        let network = self.add_host(&addr);
+        let machine = Machine::new(addr.as_str().into(), zone, network, self.links.clone(), volume);
         self.machines.borrow_mut().push(Rc::clone(&machine));
         machine
     }

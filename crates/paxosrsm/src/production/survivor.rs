@@ -7,10 +7,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
     sync::Arc,
+    time::Duration,
 };
 
 use futures_util::future::try_join_all;
-use net::{Addr, Identity, Network, fetch_info, handshake::INFO_SERVICE, limits::CONNECT_TIMEOUT};
+use net::{Addr, Freshness, Identity, Network, fetch_info, handshake::INFO_SERVICE};
 use paxos::{
     Membership,
     agreement::{self, Ballot, Record},
@@ -100,6 +101,17 @@ pub enum SurvivorError {
         /// The member's address.
         addr: Addr,
         /// Why the connection was denied.
+        reason: String,
+    },
+    /// The name server gives no answer for a member's name, so that member cannot be asked.
+    #[error(
+        "a member may be up at {addr}, but {reason}: repair the name server, or put that name into \
+         /etc/hosts"
+    )]
+    NameServer {
+        /// The member's address.
+        addr: Addr,
+        /// Why the lookup has failed.
         reason: String,
     },
 }
@@ -262,19 +274,22 @@ impl<M: StateMachine> Survivor<M> {
 
 /// Asks at each address whether one of the [other members](Survivor::others) of `cluster` runs there.
 ///
-/// This catches a mistake, and proves nothing: a member that is cut off is silent too.
+/// This catches a mistake, and proves nothing: a member that is cut off is silent too. Each member gets
+/// `time_limit` to answer.
 ///
 /// # Errors
 ///
-/// [`MemberIsUp`](SurvivorError::MemberIsUp) or [`Denied`](SurvivorError::Denied).
+/// [`MemberIsUp`](SurvivorError::MemberIsUp), [`Denied`](SurvivorError::Denied), or as [`check_name`].
 pub async fn check_others_are_down(
     network: &dyn Network,
     cluster: Option<ClusterId>,
     others: &BTreeSet<(NodeId, Addr)>,
+    time_limit: Duration,
 ) -> Result<(), SurvivorError> {
     let hello = Identity::client().hello(INFO_SERVICE);
     let check_is_down = async |node, addr: Addr| {
-        let reply = fetch_info(network, &addr, &hello, CONNECT_TIMEOUT).await;
+        check_name(network, &addr).await?;
+        let reply = fetch_info(network, &addr, &hello, time_limit).await;
         match reply {
             Ok(info) if info.node == node && info.cluster == cluster => {
                 Err(SurvivorError::MemberIsUp(node))
@@ -288,4 +303,19 @@ pub async fn check_others_are_down(
 
     try_join_all(others.iter().map(|(node, addr)| check_is_down(*node, addr.clone()))).await?;
     Ok(())
+}
+
+/// Checks that the name server answers for `addr`, if only that the name no longer exists. Otherwise a
+/// running member would seem to be gone.
+///
+/// # Errors
+///
+/// [`NameServer`](SurvivorError::NameServer).
+pub async fn check_name(network: &dyn Network, addr: &Addr) -> Result<(), SurvivorError> {
+    match network.resolve(addr, Freshness::RequireFresh).await {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(SurvivorError::NameServer { addr: addr.clone(), reason: error.to_string() })
+        }
+        _ => Ok(()),
+    }
 }

@@ -8,7 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork, budget::Budget};
+use net::{
+    Addr, Network, NodeAddrs, Parent, TcpNetwork, budget::Budget, limits::FIRST_CALL_TIMEOUT,
+};
 use protocol::NodeId;
 use wal::{NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
 
@@ -114,7 +116,7 @@ impl Builder {
         let known = survivor.others().map(|(node, addr)| (node, addr.into()));
         let given = members.0.into_iter().filter(|(node, _)| *node != config.me);
         let others = known.chain(given).collect();
-        check_others_are_down(&*network, cluster, &others).await?;
+        check_others_are_down(&*network, cluster, &others, FIRST_CALL_TIMEOUT).await?;
         Ok(survivor)
     }
 }

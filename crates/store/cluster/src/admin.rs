@@ -4,20 +4,21 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{
     StreamExt,
-    future::{join, join_all},
+    future::{join, join_all, try_join_all},
     stream::FuturesUnordered,
 };
-use net::{Addr, CallError, Identity, Network, deadline_after};
+use net::{Addr, CallError, Identity, Network, deadline_after, limits::FIRST_CALL_TIMEOUT};
+use paxosrsm::survivor::{SurvivorError, check_name};
 use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     AdminError,
-    connections::{Connections, addrs_of},
-    discovery::{Location, RETRY_INTERVAL, find_registry},
+    connections::{Connections, RETRY_INTERVAL, addrs_of},
+    discovery::{Location, find_registry},
     founding::Description,
-    message::{Reply, Request, describe_all},
-    overview::{Contacts, Overview},
+    message::{Reply, Request, ask, describe},
+    overview::Overview,
     planner::RemovalRefusal,
     registry::{FIRST_SET, Registry},
 };
@@ -30,16 +31,21 @@ const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 /// Asks every node for its copy of the registry, and returns the newest with what its nodes report.
 ///
 /// This needs no leader, so it serves to recover a cluster from the copy `known` of a stopped node.
-/// `others` are the addresses of nodes that this copy may lack.
+/// `others` are the addresses of nodes that this copy may lack. Each node gets `timeout` to answer.
 pub(crate) async fn survey(
     network: &Arc<dyn Network>,
     mut known: Registry,
     others: &[Addr],
-) -> Overview {
+    timeout: Duration,
+) -> Result<Overview, SurvivorError> {
+    let ask = async |addr: Addr| {
+        check_name(&**network, &addr).await?;
+        Ok::<_, SurvivorError>(describe(network, addr.as_str(), None, timeout).await.ok())
+    };
     loop {
-        let listed = known.nodes.values().map(|entry| entry.address.clone());
-        let addrs = listed.chain(others.iter().map(Addr::to_string)).collect();
-        let nodes = describe_all(network, &addrs, None).await.into_values().flatten();
+        let listed = known.nodes.values().map(|entry| Addr::from(entry.address.as_str()));
+        let addrs = listed.chain(others.iter().cloned());
+        let nodes = try_join_all(addrs.map(ask)).await?.into_iter().flatten();
         let copies = nodes.filter_map(|node| node.member).map(|(_, copy)| copy);
         let newer =
             copies.filter(|copy| copy.cluster == known.cluster && copy.version > known.version);
@@ -49,13 +55,15 @@ pub(crate) async fn survey(
     }
 
     let connections = Connections::new(network, &Identity::client_of(known.cluster));
-    connections.observe(&known, &known, &mut Contacts::default()).await
+    Ok(connections.observe_patiently(&known, timeout).await)
 }
 
 /// A client for the operator of a cluster.
 pub struct Admin {
     network: Arc<dyn Network>,
     location: Location,
+    /// The given address that has answered first.
+    contact: Addr,
     connections: Connections,
     /// The newest registry that this client has seen.
     registry: Registry,
@@ -83,10 +91,10 @@ impl Admin {
         cluster: Option<ClusterId>,
         timeout: Duration,
     ) -> Result<Self, AdminError> {
-        let registry = find_registry(network, addrs, cluster, timeout).await?;
+        let (contact, registry) = find_registry(network, addrs, cluster, timeout).await?;
         let connections = Connections::new(network, &Identity::client_of(registry.cluster));
         let location = Location::new(addrs, &registry);
-        Ok(Self { network: Arc::clone(network), location, connections, registry, timeout })
+        Ok(Self { network: Arc::clone(network), location, contact, connections, registry, timeout })
     }
 
     /// Returns the newest registry that this client has seen.
@@ -104,17 +112,23 @@ impl Admin {
     /// Returns what the registry's leader has last seen; [`findings`](crate::planner::findings)
     /// explains it. Without a leader, this client asks all nodes itself, and all times are zero.
     pub async fn overview(&mut self) -> Overview {
-        match self.ask_leader(|| Request::Overview, self.timeout.min(LEADER_TIMEOUT)).await {
-            Ok(Reply::Overview(overview)) => {
-                self.registry.clone_from(&overview.registry);
-                *overview
-            }
-            _ => {
-                self.connections
-                    .observe(&self.registry, &self.registry, &mut Contacts::default())
-                    .await
-            }
+        let mut reply =
+            self.ask_leader(|| Request::Overview, self.timeout.min(LEADER_TIMEOUT)).await.ok();
+
+        // The advertised addresses may be slow or out of reach, as from behind a forwarded port.
+        if reply.is_none() {
+            let identity = Identity::client_of(self.registry.cluster);
+            let contact = self.contact.as_str();
+            reply =
+                ask(&self.network, contact, identity, Request::Overview, self.timeout).await.ok();
         }
+
+        if let Some(Reply::Overview(overview)) = reply {
+            self.registry.clone_from(&overview.registry);
+            return *overview;
+        }
+        let patience = self.timeout.min(FIRST_CALL_TIMEOUT);
+        self.connections.observe_patiently(&self.registry, patience).await
     }
 
     /// Begins to remove `node`, unless that has begun before. The removal goes on by itself, and is

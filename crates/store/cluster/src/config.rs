@@ -8,6 +8,7 @@ use std::{
 
 use net::{Addr, Network, TcpNetwork};
 use paxosrsm::memory::MemoryLimit;
+use protocol::ClusterId;
 
 use crate::{
     NodeError,
@@ -32,6 +33,9 @@ pub struct Config {
     /// Nodes of the cluster to join, or all nodes that found one together. If there are none, a new
     /// node founds a cluster alone.
     pub join: Vec<Addr>,
+    /// The id of the node's cluster, once that has been founded. With it, the node neither founds a
+    /// cluster nor joins another one, even if it has lost its disk. Default: none.
+    pub cluster: Option<ClusterId>,
     /// Whether the node admits no others. Without this or `join`, it must listen on loopback.
     pub is_single_node: bool,
     /// The node's failure domain. A replica set spans as many as it can. Default: none.
@@ -68,6 +72,7 @@ impl Config {
             listen: DEFAULT_ADDR.into(),
             advertise: None,
             join: Vec::new(),
+            cluster: None,
             is_single_node: false,
             zone: String::new(),
             replicas: None,
@@ -125,7 +130,7 @@ impl Config {
     }
 }
 
-fn ip(addr: &Addr) -> Option<std::net::IpAddr> {
+pub(crate) fn ip(addr: &Addr) -> Option<std::net::IpAddr> {
     Some(addr.as_str().parse::<std::net::SocketAddr>().ok()?.ip().to_canonical())
 }
 

@@ -1,36 +1,65 @@
 //! Connections to all nodes and replicas of a cluster, and the calls that fill an [`Overview`].
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use futures_util::future::{join, join_all, select_ok};
-use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::CONNECT_TIMEOUT};
-use paxosrsm::{
-    Client, Codec, Service,
-    consensus::Role,
-    message::{NodeStatus, ReplicaStatus},
-    sessions::Sessions,
-};
+use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::FIRST_CALL_TIMEOUT};
+use paxosrsm::{Client, Codec, Service, message::ReplicaStatus, sessions::Sessions};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Query, QueryResult, ShardMaster};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 use txn2pc::TxnHandle;
 
 use crate::{
-    health::{Activity, GroupStatus, OldestPrepared, Unreached},
+    health::{Activity, GroupStatus, NoReply, OldestPrepared},
     message::{self, CALL_TIMEOUT, Failure, Reply, Request},
-    overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
+    overview::{Contacts, GroupReport, Overview, ShardsReport},
     registry::{Command, FIRST_SET, GroupId, Refusal, Registry},
     room::Room,
+    tolerance::Links,
 };
+
+/// The delay before retrying a node that may still be starting.
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The payload of the call that tests a link. It does not fit into one packet, not even a jumbo frame of
+/// 9,000 bytes. A link that drops large packets passes heartbeats, but no writes.
+static PADDING: [u8; 10 * 1024] = [0; _];
+
+/// Calls a node until it answers or refuses, or until `time_limit`. A call that has timed out is
+/// repeated, because it may have spent its time on opening the connection.
+pub async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
+    time_limit: Duration,
+    call: impl Fn() -> F,
+) -> Result<T, NoReply> {
+    let mut last_error = CallError::TimedOut;
+    let attempts = async {
+        loop {
+            match call().await {
+                Err(error @ (CallError::TimedOut | CallError::ConnectionLost)) => {
+                    last_error = error
+                }
+                Err(error) if error.is_connect_timeout() => last_error = error,
+                result => return result,
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let result = timeout(time_limit, attempts).await;
+    Ok(result.unwrap_or(Err(last_error))?)
+}
 
 /// One connection to each service of each node, opened on first use. Each call takes the addresses
 /// from a registry.
 pub(crate) struct Connections {
     network: Arc<dyn Network>,
     nodes: Peers<Request, Reply>,
+    /// Only for [`test_link`](Self::test_link), whose message may hold up all that is sent after it.
+    link_tests: Peers<Request, Reply>,
     groups: paxosrsm::client::Connections<shardkv::Group>,
     registry: paxosrsm::client::Connections<Sessions<Registry>>,
     shardmaster: shardmaster::Connections,
@@ -71,6 +100,7 @@ impl Connections {
         Self {
             network: Arc::clone(network),
             nodes: message::connect(network, identity.clone(), BTreeMap::new()),
+            link_tests: message::connect(network, identity.clone(), BTreeMap::new()),
             groups: connect(network, identity),
             registry: connect(network, identity),
             shardmaster: connect(network, identity),
@@ -86,14 +116,28 @@ impl Connections {
         registry: &Registry,
         group: GroupId,
     ) -> paxosrsm::client::Connections<()> {
+        self.group_at(group, &addrs_of(registry, group.set()))
+    }
+
+    /// Like [`group`](Self::group), for the replicas at `addrs`.
+    pub(crate) fn group_at(
+        &self,
+        group: GroupId,
+        addrs: &BTreeMap<NodeId, Addr>,
+    ) -> paxosrsm::client::Connections<()> {
         let gid = group.gid();
-        let addrs = addrs_of(registry, group.set());
         match group {
-            GroupId::Shards(_) => self.groups.to_group(gid, &addrs).untyped(),
-            GroupId::Registry => self.registry.to_group(gid, &addrs).untyped(),
-            GroupId::Shardmaster => self.shardmaster.to_group(gid, &addrs).untyped(),
-            GroupId::Locks => self.locks.to_group(gid, &addrs).untyped(),
+            GroupId::Shards(_) => self.groups.to_group(gid, addrs).untyped(),
+            GroupId::Registry => self.registry.to_group(gid, addrs).untyped(),
+            GroupId::Shardmaster => self.shardmaster.to_group(gid, addrs).untyped(),
+            GroupId::Locks => self.locks.to_group(gid, addrs).untyped(),
         }
+    }
+
+    /// Returns the same connections as those of a sharded store.
+    pub(crate) fn store(&self, registry: &Registry) -> shardkv::Connections {
+        let master = self.shardmaster.to_group(Gid::NONE, &addrs_of(registry, FIRST_SET));
+        shardkv::Connections::from_parts(self.groups.clone(), master)
     }
 
     /// Makes one call to the service of `node` itself.
@@ -104,27 +148,57 @@ impl Connections {
         request: Request,
     ) -> Result<Reply, CallError> {
         let entry = registry.nodes.get(&node).ok_or(CallError::NotConnected(None))?;
-        self.nodes.set_addr(node, entry.address.as_str().into());
+        self.call_at(node, entry.address.as_str().into(), request).await
+    }
+
+    /// Like [`call`](Self::call), for the node at `addr`.
+    pub(crate) async fn call_at(
+        &self,
+        node: NodeId,
+        addr: Addr,
+        request: Request,
+    ) -> Result<Reply, CallError> {
+        self.nodes.set_addr(node, addr);
         self.nodes.call(node, request).await
+    }
+
+    /// Returns whether a large message reaches `node`.
+    pub(crate) async fn test_link(&self, registry: &Registry, node: NodeId) -> bool {
+        let Some(entry) = registry.nodes.get(&node) else { return false };
+        self.link_tests.set_addr(node, entry.address.as_str().into());
+        let call = || self.link_tests.call(node, Request::Padded(PADDING.as_slice().into()));
+        ask_node(FIRST_CALL_TIMEOUT, call).await.is_ok()
+    }
+
+    /// Asks each of `nodes`, which are of one set, which of the others it reaches.
+    pub(crate) async fn links(&self, registry: &Registry, nodes: &BTreeSet<NodeId>) -> Links {
+        let ask = async |&node: &NodeId| {
+            let call = || self.call(registry, node, Request::Reach(nodes.clone()));
+            match ask_node(2 * FIRST_CALL_TIMEOUT, call).await {
+                Ok(Reply::Reached(reached)) => Some((node, reached)),
+                _ => None,
+            }
+        };
+        Links(join_all(nodes.iter().map(ask)).await.into_iter().flatten().collect())
     }
 
     /// Returns the remarks of `node` as sentences, or none if it does not answer.
     pub(crate) async fn remarks(&self, registry: &Registry, node: NodeId) -> Vec<String> {
-        let Ok(Reply::Remarks(remarks)) = self.call(registry, node, Request::Remarks).await else {
+        let call = || self.call(registry, node, Request::Remarks);
+        let Ok(Reply::Remarks(remarks)) = ask_node(FIRST_CALL_TIMEOUT, call).await else {
             return Vec::new();
         };
         remarks.iter().map(|remark| format!("node {} {remark}", node.0)).collect()
     }
 
-    /// Asks the leader of each group of shards which other groups it cannot reach.
-    pub(crate) async fn unreached(&self, view: &Overview) -> Vec<Unreached> {
-        let ask = async |&from: &Gid| {
-            let Some(leader) = view.leader(GroupId::Shards(from)) else { return Vec::new() };
-            match self.call(&view.registry, leader.node, Request::Unreached).await {
-                Ok(Reply::Unreached(groups)) => {
-                    groups.into_iter().map(|to| Unreached { from, to }).collect()
-                }
-                _ => Vec::new(),
+    /// Asks the leader of each group of shards which other groups it cannot reach. The result has the
+    /// groups whose leader has answered.
+    pub(crate) async fn unreached(&self, view: &Overview) -> BTreeMap<Gid, BTreeSet<GroupId>> {
+        let ask = async |&gid: &Gid| {
+            let leader = view.leader(GroupId::Shards(gid))?.node;
+            match self.call(&view.registry, leader, Request::Unreached).await {
+                Ok(Reply::Unreached(groups)) => Some((gid, groups)),
+                _ => None,
             }
         };
         join_all(view.registry.sets.keys().map(ask)).await.into_iter().flatten().collect()
@@ -179,7 +253,12 @@ impl Connections {
 
     /// Like [`read`](Self::read), but asks all nodes at once, so that a silent one costs no time.
     pub(crate) async fn read_from_any(&self, known: &Registry) -> Option<Registry> {
-        let read = |node| Box::pin(async move { self.read(known, Some(node)).await.ok_or(()) });
+        let read = |node| {
+            // The connections are new.
+            let mut client = self.registry_client(known, Some(node));
+            client.timeout = 2 * FIRST_CALL_TIMEOUT;
+            Box::pin(async move { client.query(()).await })
+        };
         let reads: Vec<_> = known.nodes_of(FIRST_SET).map(read).collect();
         // `select_ok` panics if it gets no future.
         if reads.is_empty() {
@@ -232,16 +311,43 @@ impl Connections {
             }
         }
 
+        // If no node answers, the refusals may come from a firewall, or from the caller's own machine.
+        let has_reached_any = polls.values().any(|poll| poll.room().is_some());
+        let is_stopped = |node: &NodeId| has_reached_any && polls[node] == Poll::PortClosed;
+
         let mut view = Overview {
             registry: registry.clone(),
+            stopped: polls.keys().copied().filter(is_stopped).collect(),
             contacts: contacts.update(Time::ZERO.plus(self.created_at.elapsed()), &round),
             emptied: polls.keys().copied().filter(|node| polls[node] == Poll::Emptied).collect(),
-            groups: groups.iter().map(|(id, group)| (*id, report(group))).collect(),
+            groups: groups.iter().map(|(id, group)| (*id, GroupReport::of(group))).collect(),
             rooms: polls.iter().filter_map(|(node, poll)| Some((*node, poll.room()?))).collect(),
             ..Overview::default()
         };
         view.shards = self.shards(&view, book).await;
         view
+    }
+
+    /// Like [`observe`](Self::observe), for a client. Its connections are new, so it asks again for up to
+    /// `patience` while a node is silent.
+    pub(crate) async fn observe_patiently(
+        &self,
+        registry: &Registry,
+        patience: Duration,
+    ) -> Overview {
+        let start = Instant::now();
+        loop {
+            let view = self.observe(registry, registry, &mut Contacts::default()).await;
+            let may_answer = |node: &NodeId| {
+                let Some((_, error)) = self.nodes.peer(*node) else { return false };
+                let has_failed = error.is_some_and(|error| !error.is_timeout());
+                view.is_silent(*node) && !has_failed
+            };
+            if !registry.nodes.keys().any(may_answer) || start.elapsed() >= patience {
+                return view;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
     fn versions(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
@@ -259,6 +365,7 @@ impl Connections {
                 self.versions().insert(node, registry_version);
                 return Poll::Answered(room);
             }
+            Err(error) if error.is_port_closed() => return Poll::PortClosed,
             Err(error @ CallError::NotConnected(_)) if !error.is_connect_timeout() => {}
             _ => return Poll::Silent,
         }
@@ -268,7 +375,8 @@ impl Connections {
         let Some(addr) = address(node) else { return Poll::Silent };
         let is_newer = |(id, copy): &(NodeId, Registry)| copy.cluster == book.cluster && *id > node;
         // This call also keeps an empty node from founding a second cluster.
-        match message::describe(&self.network, addr, me.and_then(address), CONNECT_TIMEOUT).await {
+        let from = me.and_then(address);
+        match message::describe(&self.network, addr, from, FIRST_CALL_TIMEOUT).await {
             Ok(other) if other.member.as_ref().is_none_or(is_newer) => Poll::Emptied,
             Err(Failure::Empty) => Poll::Emptied,
             _ => Poll::Silent,
@@ -278,8 +386,7 @@ impl Connections {
     /// Asks each node of the set that holds `group` for the status of its replica.
     async fn survey(&self, registry: &Registry, group: GroupId) -> GroupStatus {
         let connections = self.group(registry, group);
-        let ask =
-            async |node| (node, connections.status(node).await.map_err(|error| error.to_string()));
+        let ask = async |node| (node, connections.status(node).await.map_err(NoReply::from));
         GroupStatus::of_replies(join_all(registry.nodes_of(group.set()).map(ask)).await)
     }
 
@@ -306,6 +413,8 @@ enum Poll {
     Answered(Room),
     /// A node with a newer or empty data directory has answered at its address.
     Emptied,
+    /// Its machine has answered that nothing listens at its address.
+    PortClosed,
     Silent,
 }
 
@@ -332,37 +441,4 @@ fn activity(
         _ if matches!(poll, Poll::Answered(_)) => Activity::Current,
         _ => Activity::Failing,
     }
-}
-
-/// Returns what the planner needs to know of a group.
-fn report(group: &GroupStatus) -> GroupReport {
-    let mut replicas = BTreeMap::new();
-    for NodeStatus { replica, log, .. } in group.statuses() {
-        let report = ReplicaReport {
-            state: group.state(replica.me),
-            disk: replica.consensus.member.as_ref().map(|member| member.disk),
-            membership: replica.consensus.membership.clone(),
-            bytes: replica.state_bytes,
-            available_bytes: log.as_ref().map_or(u64::MAX, |log| log.available_bytes),
-            memory: replica.memory,
-        };
-        replicas.insert(replica.me, report);
-    }
-    GroupReport { replicas, leader: leader_report(group) }
-}
-
-/// Returns the report of the latest leader that knows the newest membership. A deposed leader may not
-/// know yet of the changes that others have seen.
-fn leader_report(group: &GroupStatus) -> Option<LeaderReport> {
-    let newest = group.membership()?;
-    let leaders = group.statuses().map(|status| &status.replica).filter(|replica| {
-        replica.consensus.role == Role::Leader
-            && replica.consensus.membership.as_ref() == Some(newest)
-    });
-    let leader = leaders.max_by_key(|replica| replica.consensus.term)?;
-    Some(LeaderReport {
-        node: leader.me,
-        membership: Arc::clone(newest),
-        peers: leader.consensus.peers.clone(),
-    })
 }

@@ -6,21 +6,18 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use net::{Addr, Identity, Network, deadline_after, limits::CONNECT_TIMEOUT};
+use net::{Addr, Identity, Network, deadline_after, limits::FIRST_CALL_TIMEOUT};
 use paxosrsm::{StateMachine, client::Lookup};
 use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::{
     AdminError,
-    connections::{Connections, addrs_of},
+    connections::{Connections, RETRY_INTERVAL, addrs_of},
     founding::Description,
-    message::{Failure, SLOW_CONNECT_TIMEOUT, describe},
+    message::{Failure, describe},
     registry::{FIRST_SET, Registry},
 };
-
-/// The delay before asking again.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Finds the cluster of the first node of `addrs` that answers. If `cluster` is given, the nodes of
 /// other clusters do not count.
@@ -34,7 +31,8 @@ pub async fn discover(
     cluster: Option<ClusterId>,
     timeout: Duration,
 ) -> Result<Location, AdminError> {
-    Ok(Location::new(addrs, &find_registry(network, addrs, cluster, timeout).await?))
+    let (_, registry) = find_registry(network, addrs, cluster, timeout).await?;
+    Ok(Location::new(addrs, &registry))
 }
 
 /// Where a cluster was found. Connections made from it find that cluster again while any of the given
@@ -119,7 +117,7 @@ impl Location {
 
     /// Reads the registry from the first set that the node at `addr` knows.
     async fn read_through(&self, network: &Arc<dyn Network>, addr: &Addr) -> Option<Registry> {
-        let node = describe(network, addr.as_str(), None, CONNECT_TIMEOUT).await.ok()?;
+        let node = describe(network, addr.as_str(), None, FIRST_CALL_TIMEOUT).await.ok()?;
         let (_, copy) = node.member.filter(|(_, copy)| copy.cluster == self.cluster)?;
         let connections = Connections::new(network, &Identity::client_of(self.cluster));
         let registry = connections.read_from_any(&copy.with_addresses(&node.addresses)).await?;
@@ -132,20 +130,21 @@ impl Location {
     }
 }
 
-/// Returns the registry of the first node that answers with one, and is of `cluster` if that is given.
+/// Returns the address and the registry of the first node that answers with a registry, and is of
+/// `cluster` if that is given.
 pub(crate) async fn find_registry(
     network: &Arc<dyn Network>,
     addrs: &[Addr],
     cluster: Option<ClusterId>,
     timeout: Duration,
-) -> Result<Registry, AdminError> {
+) -> Result<(Addr, Registry), AdminError> {
     let deadline = deadline_after(timeout);
-    let mut attempts: FuturesUnordered<_> =
-        addrs.iter().map(|addr| ask_until(network, addr, cluster, deadline)).collect();
+    let ask = |addr| async move { (addr, ask_until(network, addr, cluster, deadline).await) };
+    let mut attempts: FuturesUnordered<_> = addrs.iter().map(ask).collect();
     let mut causes = Vec::new();
-    while let Some(result) = attempts.next().await {
+    while let Some((addr, result)) = attempts.next().await {
         match result {
-            Ok(registry) => return Ok(registry),
+            Ok(registry) => return Ok((addr.clone(), registry)),
             Err(cause) => causes.push(cause),
         }
     }
@@ -159,10 +158,13 @@ async fn ask_until(
     cluster: Option<ClusterId>,
     deadline: Instant,
 ) -> Result<Registry, String> {
+    let start = Instant::now();
     loop {
+        // A new attempt soon finds a machine that was silent at first. The attempts get longer, so that
+        // a link on which connecting is slow works too.
         let time_left = deadline.saturating_duration_since(Instant::now());
-        let connect_timeout = time_left.clamp(RETRY_INTERVAL, SLOW_CONNECT_TIMEOUT);
-        let cause = match describe(network, addr.as_str(), None, connect_timeout).await {
+        let time_limit = (FIRST_CALL_TIMEOUT + start.elapsed()).min(time_left).max(RETRY_INTERVAL);
+        let cause = match describe(network, addr.as_str(), None, time_limit).await {
             Ok(Description { member: Some((_, registry)), .. })
                 if cluster.is_some_and(|id| id != registry.cluster) =>
             {

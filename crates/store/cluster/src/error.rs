@@ -97,7 +97,7 @@ pub enum AdminError {
     Unreachable(String),
     /// The registry has no leader. A removal may have begun, and can be repeated.
     #[error(
-        "the registry has no leader: start the nodes that `synod node list` names, and repeat the command"
+        "no leader of the registry answers: do what `synod status` says, and repeat the command"
     )]
     NoLeader,
     /// The role of the client's certificate does not allow the request.
@@ -129,7 +129,7 @@ pub enum RecoveryError {
         id = .0.0
     )]
     MemberIsUp(NodeId),
-    /// The shardmaster does not answer, or a node does not accept the certificate.
+    /// The shardmaster or the name server does not answer, or a node does not accept the certificate.
     #[error("nothing was changed: {0}")]
     Unreachable(String),
     /// The cluster cannot go on from this node now, for this reason.
@@ -153,7 +153,9 @@ impl From<SurvivorError> for RecoveryError {
         match error {
             SurvivorError::Open(error) => Self::Open(error.into()),
             SurvivorError::MemberIsUp(node) => Self::MemberIsUp(node),
-            SurvivorError::Denied { .. } => Self::Unreachable(error.to_string()),
+            SurvivorError::Denied { .. } | SurvivorError::NameServer { .. } => {
+                Self::Unreachable(error.to_string())
+            }
             error => Self::refused(error),
         }
     }

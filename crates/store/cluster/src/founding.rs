@@ -5,7 +5,9 @@
 //! those nodes, the one at the first address does. The others then register with it like any later node.
 //!
 //! All nodes of the list may be empty by mistake, as when their volumes are not mounted yet. The other
-//! nodes of their cluster then keep calling them, and nothing is founded as long as one does.
+//! nodes of their cluster then keep calling them, and nothing is founded as long as one does. That guard
+//! fails if they are down or cut off too. So the operator can give a node its cluster's id, with which it
+//! never takes part in a founding.
 //!
 //! Each group is founded by one node of its set. That node must not do so again after its machine was put
 //! back from an image of its days as a spare.
@@ -14,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use protocol::{DiskId, NodeId};
+use protocol::{ClusterId, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::registry::{Phase, Registry};
@@ -30,6 +32,8 @@ pub struct Description {
     pub join: BTreeSet<String>,
     /// Its `--replicas`.
     pub replicas: Option<usize>,
+    /// Its `--cluster`.
+    pub cluster: Option<ClusterId>,
     /// Its id and its copy of the registry. `None` while its directory is empty.
     pub member: Option<(NodeId, Registry)>,
     /// The nodes that it has found at other addresses than the registry's, and its own address.
@@ -66,8 +70,19 @@ pub enum Decision {
 pub fn decide(me: &Description, answers: &Answers) -> Decision {
     let nodes: Vec<(&String, &Description)> =
         answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?))).collect();
+    if let Some(cluster) = me.cluster {
+        return join_only(cluster, answers);
+    }
     if let Some(decision) = join_existing(&nodes) {
         return decision;
+    }
+    for (addr, node) in &nodes {
+        if let Some(cluster) = node.cluster {
+            return Decision::Wait(format!(
+                "a node of cluster {cluster} ({addr} is empty too, but has that --cluster, so no new \
+                 one is founded)"
+            ));
+        }
     }
 
     // All nodes that answer are empty. Only those that are in the list found the cluster together.
@@ -83,7 +98,8 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
     if let Some(caller) = empty_nodes.find_map(|node| node.caller.as_ref()) {
         return Decision::Wait(format!(
             "its cluster ({caller} still calls these addresses, so no new one is founded: restart \
-             with the original --data, or add that node to --join, or stop all nodes of that cluster)"
+             with the original --data, or add that node to --join; for a new cluster, take these \
+             addresses out of the old one and its --join, or stop all its nodes)"
         ));
     }
     let silent: Vec<_> = answers
@@ -109,6 +125,31 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
             Decision::Found(founders.len().max(1))
         }
     }
+}
+
+/// Decides for an empty node that may only join `cluster`.
+fn join_only(cluster: ClusterId, answers: &Answers) -> Decision {
+    let mut members = Vec::new();
+    let mut causes = Vec::new();
+    for (addr, answer) in answers {
+        let found = answer.as_ref().map(|node| node.member.as_ref().map(|(_, copy)| copy.cluster));
+        match found {
+            Ok(Some(found)) if found == cluster => members.push(addr.clone()),
+            Ok(Some(found)) => causes.push(format!("{addr} belongs to cluster {found}")),
+            Ok(None) => causes.push(format!("{addr} is empty")),
+            Err(cause) => causes.push(format!("{addr}: {cause}")),
+        }
+    }
+    if !members.is_empty() {
+        return Decision::Register(members);
+    }
+
+    causes.push(
+        "restart with the original --data, or add a node of that cluster to --join; for a new \
+         cluster, omit --cluster"
+            .to_owned(),
+    );
+    Decision::Wait(format!("a node of cluster {cluster} ({})", causes.join("; ")))
 }
 
 /// Decides for the case that some of the `nodes` at these addresses belong to a cluster.

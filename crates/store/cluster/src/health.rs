@@ -3,10 +3,14 @@
 //! [`GroupStatus::state`] judges one replica. Everything else builds on it: the [`Report`] that
 //! [`inspect`](crate::inspect) returns for `synod status` and the console, the [probes](crate::probe), the
 //! metrics, and the [planner](crate::planner).
+//!
+//! Each verdict needs evidence. A node that does not answer is *not reached*, and may well be working. It
+//! is *down* only if its machine says that nothing listens there, and no replica is in contact with it.
 
 #![deny(clippy::disallowed_methods)]
 
 mod clocks;
+mod outage;
 mod stopping;
 mod transactions;
 mod whole_store;
@@ -14,21 +18,24 @@ mod whole_store;
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
-use net::Addr;
+use net::{Addr, CallError};
 use paxos::{Membership, PeerHealth};
 use paxosrsm::{
-    consensus::Role,
+    consensus::{Role, Slot},
     memory::{MemoryUse, Overhead},
     message::{NodeStatus, ReplicaStatus},
 };
-use protocol::{Gid, NodeId};
+use protocol::{ClusterId, Gid, NodeId};
 use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
-use crate::{registry::GroupId, tolerance::Tolerance};
+use crate::{
+    registry::GroupId,
+    tolerance::{Links, Tolerance},
+};
 pub use stopping::{StopObstacle, check_stop};
 pub use transactions::{OldestPrepared, stuck_transactions};
-pub(crate) use whole_store::{Inspection, Unreached};
+pub(crate) use whole_store::Inspection;
 
 /// The number of slots that a replica may lack and still be up. Under load it always lacks some.
 const MAX_LAG_SLOTS: u64 = 256;
@@ -38,7 +45,23 @@ const MAX_LAG_SLOTS: u64 = 256;
 const MAX_CONTACT_AGE: Duration = Duration::from_millis(300);
 
 /// Nodes, each with its status or the error from requesting it.
-pub type Replies<T> = Vec<(NodeId, Result<T, String>)>;
+pub type Replies<T> = Vec<(NodeId, Result<T, NoReply>)>;
+
+/// The reason why a node has not given its status.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}")]
+pub struct NoReply {
+    /// The error of the call.
+    pub cause: String,
+    /// Whether the node's machine has answered that nothing listens at the address.
+    pub is_port_closed: bool,
+}
+
+impl From<CallError> for NoReply {
+    fn from(error: CallError) -> Self {
+        Self { cause: error.to_string(), is_port_closed: error.is_port_closed() }
+    }
+}
 
 /// The result of inspecting a store once.
 pub struct Report {
@@ -52,8 +75,12 @@ pub struct Report {
     pub groups: Vec<(Option<GroupId>, GroupStatus)>,
     /// Where the shards are, if the store is sharded.
     pub shards: Option<ShardView>,
-    /// The nodes of a cluster that the verdict counts as down. `None` for a single layer.
+    /// The id of a cluster. `None` for a single layer.
+    pub cluster: Option<ClusterId>,
+    /// The nodes of a cluster that are known not to work. `None` for a single layer.
     pub down: Option<Vec<NodeId>>,
+    /// The nodes of a cluster that have not answered, and are not known to be down.
+    pub not_reached: Vec<NodeId>,
     /// The nodes of a cluster that run no replica.
     pub idle: Vec<IdleNode>,
     /// The further failures that a cluster survives. `None` for a single layer.
@@ -70,7 +97,9 @@ impl Report {
             is_changing: false,
             groups: Vec::new(),
             shards: None,
+            cluster: None,
             down: None,
+            not_reached: Vec::new(),
             idle: Vec::new(),
             tolerance: None,
         }
@@ -109,7 +138,7 @@ pub struct ShardView {
     pub owners: Vec<Gid>,
     /// The previous owner of each shard that its new owner does not serve yet.
     pub moving: BTreeMap<ShardId, Gid>,
-    /// The number of keys in each group that has answered.
+    /// The number of keys in each group that has served a read. The keys of the others do not work.
     pub keys: BTreeMap<Gid, u64>,
 }
 
@@ -121,7 +150,7 @@ pub struct IdleNode {
     pub address: String,
     /// `spare`, `joining` or `leaving`.
     pub role: &'static str,
-    /// [`MemberState::Up`] or [`MemberState::Unreachable`].
+    /// [`MemberState::Up`], [`MemberState::NotReached`] or [`MemberState::Down`].
     pub state: MemberState,
 }
 
@@ -186,8 +215,8 @@ pub enum MemberState {
     Up,
     /// It follows the leader, but has yet to catch up.
     Behind,
-    /// It did not reply.
-    Unreachable,
+    /// It did not reply, but may well be working.
+    NotReached,
     /// It has lost its disk or its votes, so it can never vote again.
     Refused,
     /// Its disk does not finish writes.
@@ -196,6 +225,8 @@ pub enum MemberState {
     CutOff,
     /// It replied, but has been removed or has not been added yet.
     NoMember,
+    /// Its machine says that nothing listens at its address, and no replica is in contact with it.
+    Down,
 }
 
 impl MemberState {
@@ -205,7 +236,8 @@ impl MemberState {
         match self {
             Self::Up => "up",
             Self::Behind => "behind",
-            Self::Unreachable => "unreachable",
+            Self::NotReached => "not-reached",
+            Self::Down => "down",
             Self::Refused => "refused",
             Self::DiskHangs => "disk-hangs",
             Self::CutOff => "cut-off",
@@ -225,7 +257,9 @@ impl MemberState {
                 format!("node {id} has lost its disk, and cannot vote again"),
                 "delete its data directory and start it again",
             ),
-            Self::Up | Self::Behind | Self::Unreachable | Self::NoMember => return None,
+            Self::Up | Self::Behind | Self::NotReached | Self::Down | Self::NoMember => {
+                return None;
+            }
         })
     }
 }
@@ -279,13 +313,25 @@ pub struct GroupStatus {
     pub addrs: BTreeMap<NodeId, Addr>,
     /// Whether a linearizable read succeeded.
     pub can_read: bool,
+    /// The end of the slots that were committed before the nodes were last asked. A replica that lacks one
+    /// of them is behind, however close it is: it may get heartbeats, but no large message.
+    pub committed_before: Slot,
+    /// Which nodes reach each other. `None` if that was not tested, as in a layer that runs alone.
+    pub links: Option<Links>,
 }
 
 impl GroupStatus {
     /// Returns what these replies show of a group, which no read has tested.
     #[must_use]
     pub fn of_replies(nodes: Replies<NodeStatus>) -> Self {
-        Self { gid: Gid::NONE, nodes, addrs: BTreeMap::new(), can_read: false }
+        Self {
+            gid: Gid::NONE,
+            nodes,
+            addrs: BTreeMap::new(),
+            can_read: false,
+            committed_before: Slot(0),
+            links: None,
+        }
     }
 
     fn was_asked(&self, node: NodeId) -> bool {
@@ -299,6 +345,11 @@ impl GroupStatus {
     /// Iterates over the statuses of the nodes that have replied.
     pub(crate) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
         self.nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok())
+    }
+
+    /// Returns the end of the slots that any replica knows to be committed.
+    pub(crate) fn committed(&self) -> Slot {
+        self.replicas().map(|replica| replica.consensus.committed).max().unwrap_or_default()
     }
 
     fn replicas(&self) -> impl Iterator<Item = &ReplicaStatus> {
@@ -356,8 +407,7 @@ impl GroupStatus {
     pub fn state(&self, node: NodeId) -> MemberState {
         let peer = self.peer(node);
         let Some(replica) = self.replica(node) else {
-            let is_refused = peer.is_some_and(|peer| peer.is_refused);
-            return if is_refused { MemberState::Refused } else { MemberState::Unreachable };
+            return self.state_without_reply(node);
         };
         let consensus = &replica.consensus;
 
@@ -390,7 +440,53 @@ impl GroupStatus {
         };
 
         let unapplied = consensus.committed.0.saturating_sub(replica.applied.0);
-        if lag.max(unapplied) > MAX_LAG_SLOTS { MemberState::Behind } else { MemberState::Up }
+        if lag.max(unapplied) > MAX_LAG_SLOTS || consensus.committed < self.committed_before {
+            return MemberState::Behind;
+        }
+        MemberState::Up
+    }
+
+    /// Judges a node that has not replied.
+    fn state_without_reply(&self, node: NodeId) -> MemberState {
+        let is_port_closed = self.nodes.iter().any(|(asked, reply)| {
+            *asked == node && reply.as_ref().is_err_and(|error| error.is_port_closed)
+        });
+        if self.peer(node).is_some_and(|peer| peer.is_refused) {
+            MemberState::Refused
+        } else if is_port_closed && !self.is_heard(node) {
+            MemberState::Down
+        } else {
+            MemberState::NotReached
+        }
+    }
+
+    /// Returns whether a replica that has replied is in contact with `node`, as its leader or its follower.
+    pub(crate) fn is_heard(&self, node: NodeId) -> bool {
+        let has_just_answered = |peer: &PeerHealth| {
+            peer.lag.is_some() && peer.last_contact.is_some_and(|age| age <= MAX_CONTACT_AGE)
+        };
+        self.leader() == Some(node) || self.peer(node).is_some_and(has_just_answered)
+    }
+
+    /// Returns whether a replica that has replied follows a leader, or leads a majority that may vote.
+    pub(crate) fn has_working_leader(&self) -> bool {
+        if self.leader_status().is_none() {
+            return self.leader().is_some();
+        }
+        let follows = |node: &NodeId| match self.state(*node) {
+            MemberState::NotReached => self.peer(*node).is_some_and(|peer| peer.lag.is_some()),
+            _ => self.may_vote(*node),
+        };
+        self.voters().into_iter().filter(follows).count() >= self.majority()
+    }
+
+    /// Returns whether a majority of the voters has replied, each with the disk that has its votes.
+    pub(crate) fn has_majority_replied(&self) -> bool {
+        let has_replied = |node: &NodeId| {
+            self.replica(*node).is_some_and(|replica| replica.consensus.membership.is_some())
+                && self.state(*node) != MemberState::Refused
+        };
+        self.voters().into_iter().filter(has_replied).count() >= self.majority()
     }
 
     /// Returns whether the replica of `node` takes part in its group, or is ready to be added.
@@ -402,11 +498,13 @@ impl GroupStatus {
                 self.replica(node).is_some_and(|replica| replica.consensus.member.is_some())
             }
             // The leader may reach a node that this program does not.
-            MemberState::Unreachable => self.peer(node).is_some_and(|peer| {
-                let is_recent = peer.last_contact.is_some_and(|age| age <= MAX_CONTACT_AGE);
-                is_recent && peer.lag.is_some() && !peer.is_disk_stalled
-            }),
-            MemberState::Refused | MemberState::DiskHangs | MemberState::CutOff => false,
+            MemberState::NotReached => {
+                self.peer(node).is_some_and(|peer| self.is_heard(node) && !peer.is_disk_stalled)
+            }
+            MemberState::Down
+            | MemberState::Refused
+            | MemberState::DiskHangs
+            | MemberState::CutOff => false,
         }
     }
 
@@ -433,7 +531,7 @@ impl GroupStatus {
         let has_leader = self.leader_status().is_some();
 
         Some(match self.state(node) {
-            MemberState::Unreachable => "the replica does not run",
+            MemberState::NotReached | MemberState::Down => "the replica does not run",
             MemberState::Refused => "the replica has lost its disk",
             MemberState::DiskHangs => "the disk hangs",
             MemberState::NoMember => "the replica is not a member",
@@ -478,7 +576,8 @@ impl GroupStatus {
             MemberState::Behind => format!("node {id} is catching up"),
             MemberState::NoMember => format!("node {id} is not a member"),
             MemberState::Up if is_learner => format!("node {id} is a learner"),
-            MemberState::Unreachable if is_learner => format!("learner {id} is unreachable"),
+            MemberState::Down if is_learner => format!("learner {id} is down"),
+            MemberState::NotReached => format!("node {id} is not reached"),
             state => state.fault(node)?.problem,
         })
     }
@@ -512,21 +611,47 @@ impl GroupStatus {
         self.replicas().any(|replica| replica.is_full)
     }
 
-    /// Counts the voters that are up.
-    fn count_up(&self) -> usize {
-        self.voters().into_iter().filter(|node| self.state(*node) == MemberState::Up).count()
+    /// Returns the voters that are up.
+    fn voters_up(&self) -> Vec<NodeId> {
+        self.voters().into_iter().filter(|node| self.state(*node) == MemberState::Up).collect()
     }
 
-    /// Returns whether a voter that is not up may vote nevertheless. The leader may reach a node
-    /// that cannot connect to it, or that this program cannot reach.
+    /// Returns those of `nodes` that have room for writes. If the group has no majority with room anyway,
+    /// it loses nothing with a further full node, and so all count.
+    fn with_room(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+        let has_room = |node: &NodeId| self.replica(*node).is_some_and(|replica| !replica.is_full);
+        if self.voters_up().into_iter().filter(has_room).count() >= self.majority() {
+            nodes.retain(has_room);
+        }
+        nodes
+    }
+
+    /// Returns those of `nodes` that reach each other.
+    fn connected(&self, nodes: Vec<NodeId>) -> Vec<NodeId> {
+        match &self.links {
+            Some(links) => links.connected(nodes),
+            None => nodes,
+        }
+    }
+
+    /// Returns the voters that could go on without the others: they are up, have all that was committed,
+    /// have room, and reach each other.
+    fn dependable_voters(&self) -> Vec<NodeId> {
+        self.connected(self.with_room(self.voters_up()))
+    }
+
+    /// Returns whether nothing shows that a voter is unable to vote. The leader may reach a node that
+    /// cannot connect to it, or that this program does not reach.
     fn may_vote(&self, node: NodeId) -> bool {
         match self.state(node) {
-            MemberState::Up | MemberState::Behind | MemberState::CutOff => true,
-            MemberState::Unreachable => {
-                self.leader_status().is_none()
-                    || self.peer(node).is_some_and(|peer| peer.lag.is_some())
-            }
-            _ => false,
+            MemberState::Up
+            | MemberState::Behind
+            | MemberState::CutOff
+            | MemberState::NotReached => true,
+            MemberState::Down
+            | MemberState::Refused
+            | MemberState::DiskHangs
+            | MemberState::NoMember => false,
         }
     }
 
@@ -536,7 +661,7 @@ impl GroupStatus {
 
     /// Returns how many more nodes can fail.
     fn tolerated(&self) -> usize {
-        self.count_up().saturating_sub(self.majority())
+        self.dependable_voters().len().saturating_sub(self.majority())
     }
 
     /// Judges the group against the voters of its newest membership.
@@ -562,22 +687,19 @@ impl GroupStatus {
 
     /// Judges whether the group has a majority and a leader that answers, and with what margin.
     fn quorum_health(&self) -> Health {
-        let count = format!("{} of {} nodes up", self.count_up(), self.voters().len());
+        let count = format!("{} of {} nodes up", self.voters_up().len(), self.voters().len());
         let not_serving = |cause| Health::new(HealthLevel::NotServing, format!("{cause}, {count}"));
 
-        // A successful read proves enough votes, but says nothing about disks.
-        let voting_at_most = if self.can_read && self.leader().is_some() {
-            self.voters().into_iter().filter(|node| self.may_vote(*node)).count()
-        } else {
-            self.count_up()
-        };
+        // This comes before the read, which proves enough votes, but says nothing about disks.
+        let voting_at_most = self.voters().into_iter().filter(|node| self.may_vote(*node)).count();
         if voting_at_most < self.majority() {
             return not_serving("no majority");
         }
-        let Some(NodeId(leader)) = self.leader() else { return not_serving("no leader") };
-        if !self.can_read {
-            return not_serving("no leader that answers");
-        }
+        let leader = match self.leader() {
+            Some(NodeId(leader)) if self.can_read => leader,
+            None if self.has_majority_replied() => return not_serving("no leader"),
+            _ => return not_serving("no leader that answers"),
+        };
 
         let (level, margin) = match self.tolerated() {
             0 => (HealthLevel::Degraded, "one more failure stops it".to_owned()),
@@ -710,6 +832,36 @@ fn group_finding(group: &GroupStatus, shards: ShardCounts) -> Option<Health> {
     })
 }
 
+/// Says which keys still work, if some `groups` serve theirs and others do not. `groups` includes the
+/// shardmaster.
+pub(crate) fn describe_working_keys<'a>(
+    groups: impl IntoIterator<Item = (GroupId, &'a GroupStatus)>,
+    shards: &ShardView,
+) -> Option<String> {
+    let mut working = Vec::new();
+    let mut failing = Vec::new();
+    let mut limit = "";
+    for (id, group) in groups {
+        let is_serving = group.availability().is_serving();
+        match id {
+            // Without a shardmaster, the owners are unknown.
+            GroupId::Shards(gid) if shards.owners.is_empty() || shards.owners.contains(&gid) => {
+                let list = if is_serving { &mut working } else { &mut failing };
+                list.push(gid.to_string());
+            }
+            GroupId::Shardmaster if !is_serving => limit = " for clients that are already running",
+            _ => {}
+        }
+    }
+
+    if working.is_empty() || failing.is_empty() {
+        return None;
+    }
+    let working = working.join(" and ");
+    let failing = failing.join(" and ");
+    Some(format!("the keys of {working} still work{limit}, but not those of {failing}"))
+}
+
 /// Returns whether a replica believes that it leads.
 #[must_use]
 pub fn is_leader(status: &NodeStatus) -> bool {
@@ -725,7 +877,7 @@ pub(crate) fn count_up(nodes: &Replies<NodeStatus>) -> usize {
 /// is unavailable.
 pub fn check_quorum(nodes: &Replies<NodeStatus>) -> Result<(&NodeStatus, usize), &'static str> {
     let majority = nodes.len() / 2 + 1;
-    let tolerated = count_up(nodes).checked_sub(majority).ok_or("no majority")?;
+    let tolerated = count_up(nodes).checked_sub(majority).ok_or("too few nodes that answer")?;
 
     let mut statuses = nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     let leader = statuses.find(|status| is_leader(status)).ok_or("no leader")?;

@@ -1,7 +1,10 @@
 //! Asks all nodes of a store for their status, and tests each group with a read.
 //!
 //! [`cluster`] is what `synod status` and the console show. The other functions serve layers that run
-//! alone. Each `time_limit` applies to one step of an inspection, and [`health`] gives the verdict.
+//! alone. [`health`] gives the verdict.
+//!
+//! An inspection waits long for a node only if the verdict depends on it, so that a dead machine delays no
+//! report on a group that serves.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,29 +14,30 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use net::{Addr, CallError, Identity, Network};
+use net::{Addr, CallError, Identity, Network, deadline_after};
 use paxosrsm::{Codec, client::RetryingClient, message::NodeStatus};
 use protocol::{ClusterId, Gid, NodeId};
 use shardkv::{Query, QueryResult, ShardId, ShardMap};
 use tokio::time::{Instant, sleep, timeout};
 
+pub use crate::connections::{RETRY_INTERVAL, ask_node};
 use crate::{
     Admin,
-    connections::{Connections, addrs_of},
+    connections::Connections,
     health::{
-        self, GroupStatus, Inspection, Replies, Report, ShardCounts, ShardView, check_quorum,
-        count_up,
+        self, GroupStatus, Inspection, MemberState, NoReply, Replies, Report, ShardCounts,
+        ShardView, count_up,
     },
-    message::SLOW_CONNECT_TIMEOUT,
-    registry::{FIRST_SET, GroupId},
+    registry::{GroupId, Registry},
 };
 
-/// The delay before retrying a node that may still be starting.
-pub const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit for a reply from a node that may be down.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for the read that tests a group. It is long enough for an election.
+/// The time after which an inspection asks again whether the read that tests a group can still succeed.
+/// It is long enough for an election, and doubles each time.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that a replica gets to learn of the slots that were committed when its inspection began.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a migration may leave a shard unserved before the store counts as not serving.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay between two inspections.
@@ -43,70 +47,123 @@ const MAX_SURVEY_ROUNDS: usize = 4;
 /// An arbitrary seed for the retries of the clients.
 const SEED: u64 = 1;
 
+/// How long an inspection waits.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// The time limit of each step, such as the read that tests a group.
+    step: Duration,
+    /// The time until which it waits for silent nodes. All steps share that time, so that the waits for
+    /// the same dead machines do not add up.
+    silent_until: Instant,
+}
+
+impl Limits {
+    fn new(time_limit: Duration) -> Self {
+        Self { step: time_limit, silent_until: deadline_after(time_limit) }
+    }
+}
+
 /// Inspects the cluster that any of `addrs` belongs to. If none answers, it is not serving. If
-/// `cluster` is given, the nodes of other clusters do not count.
+/// `cluster` is given, the nodes of other clusters do not count. `time_limit` applies to each step.
 pub async fn cluster(
     network: &Arc<dyn Network>,
     addrs: &[Addr],
     cluster: Option<ClusterId>,
     time_limit: Duration,
 ) -> Report {
-    let view = match Admin::connect_to(network, addrs, cluster, time_limit).await {
-        Ok(mut admin) => admin.overview().await,
+    let mut admin = match Admin::connect_to(network, addrs, cluster, time_limit).await {
+        Ok(admin) => admin,
         Err(error) => return Report::unreachable(error),
     };
+    let view = admin.overview().await;
     let registry = &view.registry;
-    let identity = Identity::client_of(view.registry.cluster);
-    let connections = Connections::new(network, &identity);
-    let master = addrs_of(registry, FIRST_SET);
-    let store = shardkv::Connections::with_identity(Arc::clone(network), identity, master, SEED);
+    let connections = &Connections::new(network, &Identity::client_of(registry.cluster));
+    let store = connections.store(registry);
+    let limits = Limits::new(time_limit);
 
     let inspect = |id: GroupId, query| {
-        inspect_group(id.gid(), connections.group(registry, id), query, time_limit)
+        inspect_group(id.gid(), connections.group(registry, id), query, limits)
+    };
+    // The groups of shards are inspected after the shardmaster, but their connections open meanwhile.
+    let connect = async |gid: &Gid| {
+        let group = connections.group(registry, GroupId::Shards(*gid));
+        ask_replicas(&group, group.servers(), limits).await
     };
     let up: Vec<_> = registry.nodes.keys().copied().filter(|node| view.is_up(*node)).collect();
-    let (sharded, (registry_group, _), (locks, _), remarks, unreached, oldest) = tokio::join!(
-        inspect_sharded(&store, time_limit),
+    let (sharded, (registry_group, _), (locks, _), remarks, _) = tokio::join!(
+        inspect_sharded(&store, limits),
         inspect(GroupId::Registry, Bytes::new()),
         inspect(GroupId::Locks, lock_query()),
         join_all(up.into_iter().map(|node| connections.remarks(registry, node))),
-        connections.unreached(&view),
-        connections.oldest_prepared(&view),
+        join_all(registry.sets.keys().map(connect)),
     );
     let store_level = health::of_sharded(&sharded.groups, sharded.counts).level;
 
     // The shardmaster does not know a group that has yet to join, and may be down.
+    let mut shard_view = sharded.shards;
     let mut groups: BTreeMap<_, _> =
         sharded.groups.into_iter().map(|group| (group_id(group.gid), group)).collect();
     let others =
         registry.sets.keys().map(|gid| group_id(*gid)).filter(|id| !groups.contains_key(id));
     let others = join_all(others.map(|id| inspect(id, Query::Overview.to_bytes()))).await;
-    for (group, _) in others {
+    for (group, result) in others {
+        if let Some(QueryResult::Overview(own)) = result.as_ref().and_then(Codec::decode) {
+            shard_view.keys.insert(group.gid, count_keys(&own));
+        }
         groups.insert(group_id(group.gid), group);
     }
     groups.insert(GroupId::Registry, registry_group);
     groups.insert(GroupId::Locks, locks);
 
-    let stuck_transactions = health::stuck_transactions(&view, &sharded.shards.owners, &oldest);
+    let (unreached, oldest, ()) = tokio::join!(
+        connections.unreached(&view),
+        connections.oldest_prepared(&view),
+        test_links(connections, registry, &mut groups),
+    );
+    let stuck_transactions = health::stuck_transactions(&view, &shard_view.owners, &oldest);
     let inspection = Inspection {
         view,
         groups,
         shards: sharded.counts,
+        shard_view,
         store_level,
         unreached,
         stuck_transactions,
     };
     let mut report = inspection.judge();
     report.findings.extend(remarks.concat());
-    Report { shards: Some(sharded.shards), ..report }
+    report
 }
 
-/// Inspects a shardmaster and its groups.
+/// Asks the nodes of each set that have replied which of each other they reach, and notes that in the
+/// set's `groups`.
+async fn test_links(
+    connections: &Connections,
+    registry: &Registry,
+    groups: &mut BTreeMap<GroupId, GroupStatus>,
+) {
+    let mut sets = BTreeMap::<Gid, BTreeSet<NodeId>>::new();
+    for (id, group) in groups.iter() {
+        sets.entry(id.set()).or_default().extend(group.statuses().map(|status| status.replica.me));
+    }
+
+    let links = join_all(sets.values().map(|nodes| connections.links(registry, nodes))).await;
+    let links: BTreeMap<_, _> = sets.into_keys().zip(links).collect();
+    for (id, group) in groups {
+        group.links = Some(links[&id.set()].clone());
+    }
+}
+
+/// Inspects a shardmaster and its groups. `time_limit` applies to each step.
 pub async fn sharded(store: &shardkv::Connections, time_limit: Duration) -> Report {
-    let ShardedStatus { groups, counts, shards } = inspect_sharded(store, time_limit).await;
+    let ShardedStatus { groups, counts, shards } =
+        inspect_sharded(store, Limits::new(time_limit)).await;
     let report = Report::new(health::of_sharded(&groups, counts));
+
+    let with_ids = groups.iter().map(|group| (group_id(group.gid), group));
+    let findings = health::describe_working_keys(with_ids, &shards).into_iter().collect();
     let groups = groups.into_iter().map(|group| (Some(group_id(group.gid)), group)).collect();
-    Report { groups, shards: Some(shards), ..report }
+    Report { findings, groups, shards: Some(shards), ..report }
 }
 
 /// Inspects a service that consists of one group. `query` is the read that tests it.
@@ -115,7 +172,7 @@ pub async fn single_group<M>(
     query: Bytes,
     time_limit: Duration,
 ) -> Report {
-    let (group, _) = inspect_group(Gid::NONE, connections, query, time_limit).await;
+    let (group, _) = inspect_group(Gid::NONE, connections, query, Limits::new(time_limit)).await;
     let report = match group.nodes.first() {
         Some((_, Err(reason))) if count_up(&group.nodes) == 0 => {
             let addrs = net::NodeAddrs(group.addrs.clone());
@@ -142,24 +199,62 @@ async fn inspect_group<M>(
     gid: Gid,
     connections: paxosrsm::client::Connections<M>,
     query: Bytes,
-    time_limit: Duration,
+    limits: Limits,
 ) -> (GroupStatus, Option<Bytes>) {
     let connections = connections.untyped();
     let given = connections.servers().to_vec();
-    let mut group = survey(&connections, &given, time_limit).await;
+    let mut group = survey(&connections, &given, limits).await;
 
-    // The read is worth its time only if the group would count as serving after a success.
-    group.can_read = true;
+    let mut client = RetryingClient::new(connections.clone(), SEED);
+    let mut time_left = limits.step;
+    let mut read_timeout = READ_TIMEOUT;
     let mut result = None;
-    if group.availability().is_serving() {
-        let mut client = RetryingClient::new(connections.clone(), SEED);
-        result = client.query(query, time_limit.min(READ_TIMEOUT)).await.ok();
-        if check_quorum(&group.nodes).is_err() {
-            // The followers may have named a dead leader, and replaced it during the read.
-            group = survey(&connections, &given, time_limit).await;
+    while result.is_none() && !time_left.is_zero() && group.has_working_leader() {
+        result = client.query(query.clone(), read_timeout.min(time_left)).await.ok();
+        time_left = time_left.saturating_sub(read_timeout);
+        read_timeout = read_timeout.saturating_mul(2);
+
+        // The replies may have named a dead leader, which the others have replaced during the read.
+        if result.is_none() || health::check_quorum(&group.nodes).is_err() {
+            group = survey(&connections, &given, limits).await;
         }
     }
-    (GroupStatus { gid, can_read: result.is_some(), ..group }, result)
+
+    group.gid = gid;
+    group.can_read = result.is_some();
+    if group.can_read {
+        wait_for_committed(&connections, &mut group).await;
+    }
+    (group, result)
+}
+
+/// Requires the replicas to have all slots that any of them has reported as committed. Asks again those
+/// that lack only the latest, for up to [`CATCH_UP_TIMEOUT`].
+async fn wait_for_committed(
+    connections: &paxosrsm::client::Connections<()>,
+    group: &mut GroupStatus,
+) {
+    let nodes = group.nodes.iter().map(|(node, _)| *node);
+    let mut waiting: Vec<_> = nodes.filter(|node| group.state(*node) == MemberState::Up).collect();
+    group.committed_before = group.committed();
+
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    loop {
+        waiting.retain(|node| group.state(*node) == MemberState::Behind);
+        if waiting.is_empty() || Instant::now() >= deadline {
+            return;
+        }
+
+        sleep(RETRY_INTERVAL).await;
+        let statuses = join_all(waiting.iter().map(|node| connections.status(*node))).await;
+        for status in statuses.into_iter().flatten() {
+            if let Some((_, reply)) =
+                group.nodes.iter_mut().find(|(id, _)| *id == status.replica.me)
+            {
+                *reply = Ok(status);
+            }
+        }
+    }
 }
 
 /// Asks the `given` nodes for their status, and then the other members that they name. The result
@@ -167,15 +262,15 @@ async fn inspect_group<M>(
 async fn survey(
     connections: &paxosrsm::client::Connections<()>,
     given: &[NodeId],
-    time_limit: Duration,
+    limits: Limits,
 ) -> GroupStatus {
     let given_addrs: Vec<_> =
         given.iter().filter_map(|node| Some((*node, connections.addr(*node)?))).collect();
-    let mut group = GroupStatus::of_replies(ask_replicas(connections, given, time_limit).await);
+    let mut group = GroupStatus::of_replies(ask_replicas(connections, given, limits).await);
 
     // Each new reply may show a newer membership, with further members.
     for _ in 0..MAX_SURVEY_ROUNDS {
-        let replies = ask_other_members(connections, &group, time_limit).await;
+        let replies = ask_other_members(connections, &group, limits).await;
         if replies.is_empty() {
             break;
         }
@@ -207,10 +302,9 @@ async fn survey(
 async fn ask_other_members(
     connections: &paxosrsm::client::Connections<()>,
     group: &GroupStatus,
-    time_limit: Duration,
+    limits: Limits,
 ) -> Replies<NodeStatus> {
     let Some(membership) = group.membership() else { return Vec::new() };
-    let is_needed = count_up(&group.nodes) <= membership.voters.len() / 2;
 
     let mut calls = Vec::new();
     for (node, member) in membership.members() {
@@ -224,7 +318,11 @@ async fn ask_other_members(
         if should_ask {
             calls.push(async move {
                 connections.set_addr(node, addr);
-                (node, ask_node(time_limit, is_needed, || connections.status(node)).await)
+                if is_needed(group, node) {
+                    (node, ask_patiently(connections, node, limits).await)
+                } else {
+                    (node, connections.status(node).await.map_err(NoReply::from))
+                }
             });
         }
     }
@@ -241,11 +339,11 @@ struct ShardedStatus {
 
 /// Inspects a sharded store. Every migration leaves a shard unserved briefly, so the inspection is
 /// repeated until each shard was seen to be served, or until [`HANDOVER_TIMEOUT`].
-async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> ShardedStatus {
+async fn inspect_sharded(store: &shardkv::Connections, limits: Limits) -> ShardedStatus {
     let mut served = BTreeSet::new();
-    let mut status = inspect_groups(store, &mut served, time_limit).await;
+    let mut status = inspect_groups(store, &mut served, limits).await;
 
-    let deadline = Instant::now() + time_limit.min(HANDOVER_TIMEOUT);
+    let deadline = Instant::now() + limits.step.min(HANDOVER_TIMEOUT);
     while status.counts.unserved > 0
         && health::of_sharded(&status.groups, status.counts).is_serving()
     {
@@ -254,7 +352,7 @@ async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> 
             break;
         }
         sleep(WAIT_INTERVAL).await;
-        status = inspect_groups(store, &mut served, time_limit).await;
+        status = inspect_groups(store, &mut served, limits).await;
     }
     status
 }
@@ -263,11 +361,10 @@ async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> 
 async fn inspect_groups(
     store: &shardkv::Connections,
     served: &mut BTreeSet<ShardId>,
-    time_limit: Duration,
+    limits: Limits,
 ) -> ShardedStatus {
     let query = shardmaster::Query::Overview.to_bytes();
-    let (master, result) =
-        inspect_group(Gid::NONE, store.master().clone(), query, time_limit).await;
+    let (master, result) = inspect_group(Gid::NONE, store.master().clone(), query, limits).await;
     let mut status = ShardedStatus {
         groups: vec![master],
         counts: ShardCounts::default(),
@@ -294,7 +391,7 @@ async fn inspect_groups(
     let draining = overview.iter().flat_map(|overview| overview.draining_groups());
     let gids = map.groups.keys().copied().chain(draining);
     let query = Query::Overview.to_bytes();
-    let inspect = |gid| inspect_group(gid, store.group(gid, map), query.clone(), time_limit);
+    let inspect = |gid| inspect_group(gid, store.group(gid, map), query.clone(), limits);
     for (group, result) in join_all(gids.map(inspect)).await {
         if let Some(QueryResult::Overview(own)) = result.as_ref().and_then(Codec::decode) {
             served.extend(own.serving.iter().map(|(shard, _)| *shard));
@@ -314,7 +411,7 @@ async fn inspect_groups(
 impl ShardedStatus {
     /// Notes what `group` has said of its shards in `own`.
     fn count_shards(&mut self, map: &ShardMap, group: &GroupStatus, own: &shardkv::GroupOverview) {
-        self.shards.keys.insert(group.gid, own.serving.iter().map(|(_, keys)| keys).sum());
+        self.shards.keys.insert(group.gid, count_keys(own));
 
         let serving: BTreeSet<_> = own.serving.iter().map(|(shard, _)| *shard).collect();
         let is_full = group.has_full_node();
@@ -328,6 +425,10 @@ impl ShardedStatus {
             }
         }
     }
+}
+
+fn count_keys(own: &shardkv::GroupOverview) -> u64 {
+    own.serving.iter().map(|(_, keys)| keys).sum()
 }
 
 /// Returns whether the group `gid` once reported its join as installed, but in `own` no longer knows
@@ -355,56 +456,52 @@ fn moving_shards(master: &shardmaster::Overview) -> BTreeMap<ShardId, Gid> {
     moving
 }
 
-/// Calls a node. If the verdict depends on it (`is_needed`), waits up to six seconds
-/// for a connection. Waiting for every node would let any dead machine delay the report.
-pub async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
-    time_limit: Duration,
-    is_needed: bool,
-    call: impl Fn() -> F,
-) -> Result<T, String> {
-    let deadline = Instant::now() + SLOW_CONNECT_TIMEOUT;
-    let attempts = async {
-        loop {
-            match call().await {
-                Err(error)
-                    if is_needed && error.is_connect_timeout() && Instant::now() < deadline =>
-                {
-                    sleep(RETRY_INTERVAL).await;
-                }
-                result => return result,
-            }
-        }
-    };
-
-    let reply = timeout(time_limit, attempts).await.map_err(|_| "no reply in time")?;
-    reply.map_err(|error| error.to_string())
-}
-
 /// Asks each replica of a group for its status.
 pub async fn replica_statuses<M>(
     group: &paxosrsm::client::Connections<M>,
     time_limit: Duration,
 ) -> Replies<NodeStatus> {
-    ask_replicas(group, group.servers(), time_limit).await
+    ask_replicas(&group.clone().untyped(), group.servers(), Limits::new(time_limit)).await
 }
 
-/// Asks `nodes` for their status. Unless a majority replies, asks again and waits for slow connections.
-async fn ask_replicas<M>(
-    group: &paxosrsm::client::Connections<M>,
+/// Asks `nodes` for their status, and then waits for the silent ones that the verdict needs.
+async fn ask_replicas(
+    connections: &paxosrsm::client::Connections<()>,
     nodes: &[NodeId],
-    time_limit: Duration,
+    limits: Limits,
 ) -> Replies<NodeStatus> {
-    let mut is_needed = false;
-    loop {
-        let ask = |&node: &NodeId| async move {
-            (node, ask_node(time_limit, is_needed, || group.status(node)).await)
-        };
-        let replies = join_all(nodes.iter().map(ask)).await;
-        if is_needed || count_up(&replies) > replies.len() / 2 {
-            return replies;
+    let ask = async |&node: &NodeId| {
+        let reply = timeout(limits.step, connections.status(node)).await;
+        (node, reply.unwrap_or(Err(CallError::TimedOut)).map_err(NoReply::from))
+    };
+    let first = GroupStatus::of_replies(join_all(nodes.iter().map(ask)).await);
+
+    let ask_again = async |(node, reply): &(NodeId, Result<NodeStatus, NoReply>)| {
+        if reply.is_err() && is_needed(&first, *node) && Instant::now() < limits.silent_until {
+            (*node, ask_patiently(connections, *node, limits).await)
+        } else {
+            (*node, reply.clone())
         }
-        is_needed = true;
-    }
+    };
+    join_all(first.nodes.iter().map(ask_again)).await
+}
+
+/// Returns whether the verdict on `group` depends on the reply of `node`. It does if too few others have
+/// replied, or if one of them is in contact with that node, which may then only be far away.
+fn is_needed(group: &GroupStatus, node: NodeId) -> bool {
+    !group.has_majority_replied() || group.is_heard(node)
+}
+
+/// Asks `node` for its status, for as long as the inspection waits for silent nodes.
+async fn ask_patiently(
+    connections: &paxosrsm::client::Connections<()>,
+    node: NodeId,
+    limits: Limits,
+) -> Result<NodeStatus, NoReply> {
+    let time_left = limits.silent_until.saturating_duration_since(Instant::now());
+    let time_limit = time_left.max(PROBE_TIMEOUT.min(limits.step));
+    let connections = connections.clone().with_min_timeout(time_limit);
+    ask_node(time_limit, || connections.status(node)).await
 }
 
 /// Asks a group for its configuration and the shards that it serves.

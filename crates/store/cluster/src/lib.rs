@@ -29,7 +29,8 @@
 //! # Guarantees
 //!
 //! - **One cluster.** Nodes with the same [`Config::join`] found a cluster only while all of them are
-//!   up and empty, and no node of an existing cluster calls them.
+//!   up and empty, and no node of an existing cluster calls them. A node that has [`Config::cluster`]
+//!   never founds one.
 //! - **Repair.** A spare replaces a node that does not work, and a node that returns with an empty disk
 //!   is rebuilt. Nothing is removed from a group that has no majority.
 //! - **No id is issued twice,** for a node or for a group.

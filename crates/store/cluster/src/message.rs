@@ -6,12 +6,14 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{
     Addr, CallError, ConnectionLimits, Identity, Network, PeerTransport, Peers, PeersConfig, Role,
-    fetch_info, handshake::INFO_SERVICE, limits::CONNECT_TIMEOUT,
+    handshake::{ConnectionRefusal, HandshakeError},
+    limits::FIRST_CALL_TIMEOUT,
 };
-use protocol::{ClusterId, NodeId};
+use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -32,11 +34,9 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node goes by [`Request::Restoring`]. A restore that is killed does not say that it has ended.
 pub(crate) const RESTORE_LEASE: Duration = Duration::from_secs(30);
-/// The time limit for finding out who is at an address. It covers a dead name server, which costs 5 s.
-pub(crate) const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A request to a node. Programs use [`Admin`](crate::Admin) instead.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Asks who the node is. This is the only request that an empty node serves. A node that searches
     /// for others gives its own address, so that it is found in turn, and no second cluster is founded.
@@ -45,7 +45,7 @@ pub enum Request {
     Register(NodeEntry),
     /// Asks whether the node is up. The registry's leader adds the registry if the node lacks it.
     Poll(Option<Registry>),
-    /// Asks the registry's leader what it has last seen.
+    /// Asks what the registry's leader has last seen. Any other node passes a client's request on.
     Overview,
     /// Asks the registry's leader to begin the removal of a node.
     Remove(NodeId),
@@ -60,6 +60,10 @@ pub enum Request {
         /// Whether the restore is running. Otherwise it has ended.
         is_running: bool,
     },
+    /// Asks which of these nodes of its set the node reaches now, with a [`Padded`](Self::Padded) call.
+    Reach(BTreeSet<NodeId>),
+    /// Tests that a message of several packets arrives. The bytes have no meaning.
+    Padded(Bytes),
 }
 
 impl Request {
@@ -70,9 +74,12 @@ impl Request {
             | Self::Poll(None)
             | Self::Overview
             | Self::Remarks
-            | Self::Unreached => Role::Client,
+            | Self::Unreached
+            | Self::Reach(_) => Role::Client,
             Self::Remove(_) | Self::CancelRemoval(_) | Self::Restoring { .. } => Role::Admin,
-            Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
+            Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) | Self::Padded(_) => {
+                Role::Node
+            }
         }
     }
 }
@@ -105,6 +112,8 @@ pub enum Reply {
     Unreached(BTreeSet<GroupId>),
     /// The node has noted the request.
     Noted,
+    /// The nodes that the node has reached.
+    Reached(BTreeSet<NodeId>),
 }
 
 /// Returns connections to this service.
@@ -116,7 +125,8 @@ pub(crate) fn connect(
     let call_timeout = |request: &Request| match request {
         Request::Register(_) | Request::Remove(_) | Request::CancelRemoval(_) => CHANGE_TIMEOUT,
         // The node makes calls of its own.
-        Request::Unreached => 2 * CALL_TIMEOUT,
+        Request::Unreached | Request::Overview => 2 * CALL_TIMEOUT,
+        Request::Reach(_) => FIRST_CALL_TIMEOUT + CALL_TIMEOUT,
         _ => CALL_TIMEOUT,
     };
 
@@ -142,52 +152,58 @@ pub(crate) enum Failure {
     Other(String),
 }
 
-/// Sends one request to the node at `addr`, which must belong to `cluster` if that is given.
+impl From<HandshakeError> for Failure {
+    fn from(error: HandshakeError) -> Self {
+        match error {
+            HandshakeError::Refused(ConnectionRefusal::NotAMember) => Self::Empty,
+            HandshakeError::Refused(ConnectionRefusal::UnknownService) => {
+                Self::Other("it runs `synod serve`, not `synod start`".to_owned())
+            }
+            error if error.is_denied() => Self::Denied(error.to_string()),
+            error => Self::Other(error.to_string()),
+        }
+    }
+}
+
+/// Sends one request to whichever node is at `addr`, over a connection of its own. `time_limit` applies
+/// to connecting, and again to the call, unless the request needs longer.
 pub(crate) async fn ask(
     network: &Arc<dyn Network>,
     addr: &str,
-    cluster: Option<ClusterId>,
+    identity: Identity,
     request: Request,
-    connect_timeout: Duration,
+    time_limit: Duration,
 ) -> Result<Reply, Failure> {
-    // The handshake names the node and its cluster, so the first step finds out who is there.
-    let addr = Addr::from(addr);
-    let hello = Identity::client().hello(INFO_SERVICE);
-    let info = fetch_info(&**network, &addr, &hello, connect_timeout).await;
-    let info = info.map_err(|error| {
-        if error.is_denied() {
-            Failure::Denied(error.to_string())
-        } else {
-            Failure::Other(error.to_string())
-        }
-    })?;
-    if !info.services.iter().any(|name| name == SERVICE) {
-        return Err(Failure::Other("it runs `synod serve`, not `synod start`".to_owned()));
-    }
-
-    let identity = match cluster.or(info.cluster) {
-        Some(cluster) => Identity::client_of(cluster),
-        // A server without a cluster id admits only callers that name a node.
-        None => Identity::caller(Some(NO_ID)),
-    };
-    match connect(network, identity, [(info.node, addr)].into()).call(info.node, request).await {
+    let peers = connect(network, identity, BTreeMap::new()).with_min_timeout(time_limit);
+    let node = peers.connect_to_any(&addr.into(), time_limit).await?;
+    match peers.call(node, request).await {
         Ok(Reply::Unavailable(reason)) => Err(Failure::Other(reason)),
         Err(CallError::Denied(denied)) => Err(Failure::Denied(denied.to_string())),
-        // A client may not name a node, and so has to wait.
-        Err(CallError::NotConnected(Some(error))) if error.cause.is_denied() => Err(Failure::Empty),
         result => result.map_err(|error| Failure::Other(error.to_string())),
     }
 }
 
-/// Asks whichever node is at `addr` who it is.
+/// Asks whichever node is at `addr` who it is. A node of a cluster may give its own address as `from`.
 pub(crate) async fn describe(
     network: &Arc<dyn Network>,
     addr: &str,
     from: Option<&str>,
-    connect_timeout: Duration,
+    time_limit: Duration,
 ) -> Result<Description, Failure> {
-    let request = Request::Describe(from.map(str::to_owned));
-    match ask(network, addr, None, request, connect_timeout).await? {
+    let ask_as = |node| {
+        let request = Request::Describe(from.map(str::to_owned));
+        ask(network, addr, Identity::caller(node), request, time_limit)
+    };
+
+    // An empty node admits only callers that name a node, and a client's certificate does not allow that.
+    let reply = match ask_as(from.map(|_| NO_ID)).await {
+        Err(Failure::Empty) => match ask_as(Some(NO_ID)).await {
+            Err(Failure::Denied(_)) => Err(Failure::Empty),
+            result => result,
+        },
+        result => result,
+    };
+    match reply? {
         Reply::Description(description) => Ok(description),
         _ => Err(Failure::Other(CallError::UnexpectedReply.to_string())),
     }
@@ -199,6 +215,6 @@ pub(crate) async fn describe_all(
     addrs: &BTreeSet<String>,
     from: Option<&str>,
 ) -> Answers<Failure> {
-    let calls = addrs.iter().map(|addr| describe(network, addr, from, CONNECT_TIMEOUT));
+    let calls = addrs.iter().map(|addr| describe(network, addr, from, FIRST_CALL_TIMEOUT));
     addrs.iter().cloned().zip(join_all(calls).await).collect()
 }

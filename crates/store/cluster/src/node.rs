@@ -1,12 +1,14 @@
-//! A node: it gets an id, and then runs four tasks side by side.
+//! A node: it gets an id, and then runs five tasks side by side.
 //!
 //! | task | file | what it does |
 //! |---|---|---|
 //! | replicas | `node/replicas.rs` | creates, runs and deletes replicas as the registry says |
 //! | leader | `node/leader.rs` | while this node leads the registry, polls all nodes and runs the planner |
 //! | search | `node/host.rs` | while no leader polls this node, looks for the others |
+//! | addresses | `node/addresses.rs` | calls the former nodes of `--join`, and looks up names before they are needed |
 //! | handover | `node/handover.rs` | hands a leadership to a node that reaches more of the other groups |
 
+mod addresses;
 mod entry;
 mod handover;
 mod host;
@@ -94,6 +96,7 @@ async fn run(
     let bound = listener.addr();
     tokio::select! {
         result = enter_and_serve(&config, &router, &bound, dir, file, &shutdown) => result,
+        never = addresses::warn_of_ipv6(&config, &bound) => match never {},
         never = Arc::clone(&router).serve(listener) => match never {},
     }
 }
@@ -129,6 +132,7 @@ async fn enter_and_serve(
         result = replicas.run(shutdown) => result,
         error = host.search() => Err(error),
         never = leader::run(&host) => match never {},
+        never = addresses::run(&host) => match never {},
         never = handover::run(&host) => match never {},
     };
 

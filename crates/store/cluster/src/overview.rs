@@ -9,13 +9,13 @@ use std::{
 };
 
 use paxos::{Membership, PeerHealth};
-use paxosrsm::memory::MemoryUse;
+use paxosrsm::{consensus::Role, memory::MemoryUse, message::NodeStatus};
 use protocol::{DiskId, Gid, NodeId, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ConfigNum;
 
 use crate::{
-    health::{Activity, MemberState},
+    health::{Activity, GroupStatus, MemberState},
     registry::{GroupId, Phase, Registry},
     room::{Room, Shortage, disk_bytes_for},
 };
@@ -34,6 +34,8 @@ pub struct Overview {
     pub contacts: BTreeMap<NodeId, Contact>,
     /// The nodes at whose address a node with a newer or empty data directory answers.
     pub emptied: BTreeSet<NodeId>,
+    /// The nodes whose machine answers that nothing listens at their address.
+    pub stopped: BTreeSet<NodeId>,
     /// What the replicas of each group report.
     pub groups: BTreeMap<GroupId, GroupReport>,
     /// What the shardmaster's leader reports, if it has answered.
@@ -63,6 +65,25 @@ pub struct GroupReport {
     pub leader: Option<LeaderReport>,
 }
 
+impl GroupReport {
+    /// Returns what the planner needs to know of `group`.
+    pub(crate) fn of(group: &GroupStatus) -> Self {
+        let mut replicas = BTreeMap::new();
+        for NodeStatus { replica, log, .. } in group.statuses() {
+            let report = ReplicaReport {
+                state: group.state(replica.me),
+                disk: replica.consensus.member.as_ref().map(|member| member.disk),
+                membership: replica.consensus.membership.clone(),
+                bytes: replica.state_bytes,
+                available_bytes: log.as_ref().map_or(u64::MAX, |log| log.available_bytes),
+                memory: replica.memory,
+            };
+            replicas.insert(replica.me, report);
+        }
+        Self { replicas, leader: LeaderReport::of(group) }
+    }
+}
+
 /// What one replica reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
@@ -89,6 +110,24 @@ pub struct LeaderReport {
     pub membership: Arc<Membership>,
     /// The health of the other members.
     pub peers: Vec<PeerHealth>,
+}
+
+impl LeaderReport {
+    /// Returns the report of the latest leader that knows the newest membership. A deposed leader may not
+    /// know yet of the changes that others have seen.
+    fn of(group: &GroupStatus) -> Option<Self> {
+        let newest = group.membership()?;
+        let leaders = group.statuses().map(|status| &status.replica).filter(|replica| {
+            replica.consensus.role == Role::Leader
+                && replica.consensus.membership.as_ref() == Some(newest)
+        });
+        let leader = leaders.max_by_key(|replica| replica.consensus.term)?;
+        Some(Self {
+            node: leader.me,
+            membership: Arc::clone(newest),
+            peers: leader.consensus.peers.clone(),
+        })
+    }
 }
 
 /// The groups in the shardmaster's latest configuration.
@@ -123,6 +162,17 @@ impl Overview {
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         matches!(self.contact(node), Contact::Up(_))
+    }
+
+    /// Returns whether nothing has answered at the address of `node`. Such a node is *not reached*: it may
+    /// be down, or run well behind a cut.
+    #[must_use]
+    pub fn is_silent(&self, node: NodeId) -> bool {
+        let has_replica = self.groups.values().any(|group| group.replicas.contains_key(&node));
+        !has_replica
+            && !self.rooms.contains_key(&node)
+            && !self.stopped.contains(&node)
+            && !self.emptied.contains(&node)
     }
 
     /// Returns the report of the leader of `group`.
@@ -204,10 +254,19 @@ impl Overview {
         most
     }
 
-    /// Returns what `node` clearly lacks to hold the data of a set.
+    /// Returns what `node` lacks to hold the data of a set.
+    ///
+    /// One full node makes its group refuse writes. So the data may pass the limits of `node` a little only
+    /// if it has already passed those of another node of the set.
     #[must_use]
     pub fn shortage(&self, node: NodeId, gid: Gid) -> Option<Shortage> {
-        self.room(node).shortage(self.needed_room(gid))
+        let needed = self.needed_room(gid);
+        let mut others = self.registry.nodes_of(gid).filter(|other| *other != node);
+        if others.any(|other| self.room(other).exact_shortage(needed).is_some()) {
+            self.room(node).shortage(needed)
+        } else {
+            self.room(node).exact_shortage(needed)
+        }
     }
 
     /// Counts the nodes that answer, and become spares once their sets have drained.

@@ -180,15 +180,20 @@ fn replace(view: &Overview, gid: Gid) -> Option<Change> {
     for node in view.registry.staying(gid) {
         let Contact::Down(downtime) = view.contact(node) else { continue };
         // A spare on the node's own machine shows that the disk is gone, so waiting cannot help.
-        let mut successor = view.spare_in_place_of(node);
+        let mut successor = successor_in_place(view, gid, node);
         if successor.is_none() && downtime >= view.down_after {
-            successor = choose_spare(view, gid, Some(node));
+            successor = fitting_spare(view, gid, Some(node));
         }
         if successor.is_some() {
             return Some(Change::Leave { node, successor, drain: None });
         }
     }
     None
+}
+
+/// Returns the spare on the machine of `node`, if it has room for the data of the set `gid`.
+fn successor_in_place(view: &Overview, gid: Gid, node: NodeId) -> Option<NodeId> {
+    view.spare_in_place_of(node).filter(|spare| view.shortage(*spare, gid).is_none())
 }
 
 /// Handles a machine that has run with an empty directory, and then has got its own back. The node of
@@ -241,8 +246,8 @@ fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<No
     })
 }
 
-/// Like [`choose_spare`], but never returns a spare that is too small. Only the repair of a dead node takes
-/// such a spare: a set that grows by small nodes would refuse writes, and depend on nodes that cannot start.
+/// Like [`choose_spare`], but never returns a spare that is too small. Such a node would make the whole set
+/// refuse writes, which is worse than a set that lacks a node.
 fn fitting_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
     choose_spare(view, gid, leaving).filter(|spare| view.shortage(*spare, gid).is_none())
 }

@@ -6,24 +6,32 @@
 //! A process is ready if [its client](client_obstacle) reaches some group, and [its replicas](Probe::obstacles)
 //! have caught up, reach their leaders and vote. Nothing in the cluster waits for readiness.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
-use net::{Addr, Identity, Network, fetch_info, handshake::INFO_SERVICE};
-use paxosrsm::{StateMachine, message::NodeStatus, sessions::Sessions};
-use protocol::{Gid, NodeId};
+use net::{
+    Addr, Identity, Network, fetch_info, handshake::INFO_SERVICE, limits::FIRST_CALL_TIMEOUT,
+};
+use paxosrsm::{message::NodeStatus, sessions::Sessions};
+use protocol::{ClusterId, Gid, NodeId};
+use tokio::time::timeout;
 
 use crate::{
-    Admin, Client,
+    Client,
+    connections::{Connections, RETRY_INTERVAL, ask_node},
+    founding::Description,
     health::GroupStatus,
-    inspect::{RETRY_INTERVAL, ask_node},
+    message::{Reply, Request},
     registry::{GroupId, Registry},
+    tolerance::Links,
 };
 
 /// The time limit for the first answer of a node. Kubernetes gives a probe one second by default.
 pub const CALL_TIMEOUT: Duration = Duration::from_millis(900);
-/// The time limit for a leader's answer. It covers a new connection with round trips of 300 ms.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The fault of a node whose log makes no progress.
 pub const DISK_HANGS: &str = "the log takes no writes: the disk hangs";
@@ -52,6 +60,8 @@ pub struct Probe {
     may_stay_learner: bool,
     /// The obstacles that concern the whole node, and not one of its replicas.
     waits: Vec<String>,
+    /// The connections over which the node was asked.
+    contact: Option<Arc<Contact>>,
 }
 
 /// One of the node's Paxos replicas.
@@ -66,56 +76,148 @@ pub struct Replica {
     pub status: Option<NodeStatus>,
 }
 
-impl Probe {
-    /// Asks the node at `addr`. Fails if it does not answer at all.
-    pub async fn ask(
-        network: &Arc<dyn Network>,
-        addr: &Addr,
-        hosted: &Hosted,
-    ) -> Result<Self, String> {
+/// Asks one node again and again, over connections that stay open.
+pub struct Prober {
+    network: Arc<dyn Network>,
+    addr: Addr,
+    hosted: Hosted,
+    contact: Mutex<Option<Arc<Contact>>>,
+}
+
+/// A node that has said who it is, and the connections to it and to its peers.
+struct Contact {
+    id: NodeId,
+    cluster: ClusterId,
+    addr: Addr,
+    connections: Connections,
+    kvpaxos: paxosrsm::client::Connections<Sessions<kvpaxos::Store>>,
+}
+
+impl Prober {
+    /// Creates a prober of the node at `addr`.
+    #[must_use]
+    pub fn new(network: Arc<dyn Network>, addr: Addr, hosted: Hosted) -> Self {
+        Self { network, addr, hosted, contact: Mutex::default() }
+    }
+
+    /// Asks the node. Fails if it does not answer at all.
+    pub async fn ask(&self) -> Result<Probe, String> {
+        let known = self.contact().clone();
+        if let Some(contact) = known {
+            let has_answered = timeout(CALL_TIMEOUT, self.ping(&contact)).await;
+            if has_answered.map_err(|_| "the node does not answer: timed out")? {
+                return Ok(self.probe(contact).await);
+            }
+        }
+
+        // Only a new connection shows why the node does not answer on the old ones.
         let hello = Identity::client().hello(INFO_SERVICE);
-        let info = match fetch_info(&**network, addr, &hello, CALL_TIMEOUT).await {
+        let info = match fetch_info(&*self.network, &self.addr, &hello, CALL_TIMEOUT).await {
             Ok(info) => info,
             // An expired certificate is no fault: the node's open connections still work, and a restart
             // would end them.
-            Err(error) if error.is_denied() => {
-                return Ok(Self { waits: vec![error.to_string()], ..Self::default() });
-            }
+            Err(error) if error.is_denied() => return Ok(Probe::waiting(error.to_string())),
             Err(error) => return Err(format!("the node does not answer: {error}")),
         };
+        let Some(cluster) = info.cluster else {
+            return Ok(Probe {
+                id: info.node,
+                ..Probe::waiting("it waits for its cluster".to_owned())
+            });
+        };
+        Ok(self.probe(self.contact_with(info.node, cluster)).await)
+    }
 
-        let mut node = Self { id: info.node, ..Self::default() };
-        match hosted {
-            _ if info.cluster.is_none() => node.waits.push("it waits for its cluster".to_owned()),
-            Hosted::ByRegistry => node.add_set(network, addr).await,
+    fn contact(&self) -> MutexGuard<'_, Option<Arc<Contact>>> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the connections to the node `id`, which are new unless it is the node of the last probe.
+    fn contact_with(&self, id: NodeId, cluster: ClusterId) -> Arc<Contact> {
+        let mut known = self.contact();
+        known.take_if(|contact| contact.id != id || contact.cluster != cluster);
+        let contact = known.get_or_insert_with(|| {
+            let identity = Identity::client_of(cluster);
+            let connections = Connections::new(&self.network, &identity);
+            let network = Arc::clone(&self.network);
+            let seed = net::random_nonce();
+            let kvpaxos =
+                paxosrsm::client::Connections::with_identity(network, identity, [].into(), seed);
+            Arc::new(Contact { id, cluster, addr: self.addr.clone(), connections, kvpaxos })
+        });
+        Arc::clone(contact)
+    }
+
+    /// Returns whether the node answers over an open connection.
+    async fn ping(&self, contact: &Contact) -> bool {
+        let replica = match &self.hosted {
+            Hosted::ByRegistry => return contact.call(Request::Poll(None)).await.is_some(),
+            Hosted::Groups(groups) => groups.first().map(|group| contact.replica(*group)),
+            Hosted::Kvpaxos => Some(contact.kvpaxos_replica()),
+        };
+        let Some(replica) = replica else { return false };
+        replica.connections.members(contact.id).await.is_ok()
+    }
+
+    /// Asks the node's replicas.
+    async fn probe(&self, contact: Arc<Contact>) -> Probe {
+        let mut probe = Probe { id: contact.id, ..Probe::default() };
+        match &self.hosted {
+            Hosted::ByRegistry => probe.add_set(&contact).await,
             Hosted::Groups(groups) => {
-                for group in groups {
-                    node.add_group(network, addr, *group);
-                }
+                probe.replicas = groups.iter().map(|group| contact.replica(*group)).collect();
             }
-            Hosted::Kvpaxos => node.add::<Sessions<kvpaxos::Store>>(network, addr, "kv", Gid::NONE),
+            Hosted::Kvpaxos => probe.replicas.push(contact.kvpaxos_replica()),
         }
 
-        join_all(node.replicas.iter_mut().map(|replica| replica.ask(info.node))).await;
-        Ok(node)
+        join_all(probe.replicas.iter_mut().map(|replica| replica.ask(contact.id))).await;
+        Probe { contact: Some(contact), ..probe }
+    }
+}
+
+impl Contact {
+    async fn call(&self, request: Request) -> Option<Reply> {
+        self.connections.call_at(self.id, self.addr.clone(), request).await.ok()
+    }
+
+    fn replica(&self, group: GroupId) -> Replica {
+        Replica {
+            group: group.label(),
+            has_shards: group.gid().is_some(),
+            connections: self.connections.group_at(group, &[(self.id, self.addr.clone())].into()),
+            status: None,
+        }
+    }
+
+    fn kvpaxos_replica(&self) -> Replica {
+        Replica {
+            group: "kv".to_owned(),
+            has_shards: false,
+            connections: self.kvpaxos.to_replica(Gid::NONE, self.id, self.addr.clone()).untyped(),
+            status: None,
+        }
+    }
+}
+
+impl Probe {
+    /// Returns the probe of a node that has no fault, but is not ready for this reason.
+    fn waiting(reason: String) -> Self {
+        Self { waits: vec![reason], ..Self::default() }
     }
 
     /// Adds the replicas that its own copy of the registry gives a node of `synod start`.
-    async fn add_set(&mut self, network: &Arc<dyn Network>, addr: &Addr) {
-        let admin = match Admin::connect(network, std::slice::from_ref(addr), CALL_TIMEOUT).await {
-            Ok(admin) => admin,
-            Err(error) => {
-                self.waits.push(error.to_string());
-                return;
-            }
+    async fn add_set(&mut self, contact: &Contact) {
+        let reply = contact.call(Request::Describe(None)).await;
+        let Some(Reply::Description(Description { member: Some((_, copy)), addresses, .. })) =
+            reply
+        else {
+            self.waits.push("it is starting".to_owned());
+            return;
         };
-        let registry = admin.registry();
-        self.registry = Some(registry.clone());
+        let registry = copy.with_addresses(&addresses);
 
         if let Some(gid) = registry.set_of(self.id) {
-            for group in GroupId::of_set(gid) {
-                self.add_group(network, addr, group);
-            }
+            self.replicas = GroupId::of_set(gid).map(|group| contact.replica(group)).collect();
             let staying = registry.staying(gid).count();
             self.may_stay_learner =
                 registry.nodes_of(gid).count() == staying && staying.is_multiple_of(2);
@@ -135,39 +237,16 @@ impl Probe {
         if registry.missing_founders() > 0 {
             self.waits.push("it waits for the other nodes of --join".to_owned());
         }
+        self.registry = Some(registry);
     }
 
-    fn add_group(&mut self, network: &Arc<dyn Network>, addr: &Addr, group: GroupId) {
-        let name = &group.label();
-        let gid = group.gid();
-        match group {
-            GroupId::Shards(_) => self.add::<shardkv::Group>(network, addr, name, gid),
-            GroupId::Registry => self.add::<Sessions<Registry>>(network, addr, name, gid),
-            GroupId::Shardmaster => {
-                self.add::<Sessions<shardmaster::ShardMaster>>(network, addr, name, gid);
-            }
-            GroupId::Locks => self.add::<lockmgr::LockStateMachine>(network, addr, name, gid),
-        }
-    }
-
-    fn add<V: StateMachine>(
-        &mut self,
-        network: &Arc<dyn Network>,
-        addr: &Addr,
-        name: &str,
-        gid: Gid,
-    ) {
-        let all = paxosrsm::client::Connections::<V>::new(
-            Arc::clone(network),
-            BTreeMap::new(),
-            net::random_nonce(),
-        );
-        self.replicas.push(Replica {
-            group: name.to_owned(),
-            has_shards: gid.is_some(),
-            connections: all.to_replica(gid, self.id, addr.clone()).untyped(),
-            status: None,
-        });
+    /// Asks `nodes`, which are of this node's set, which of each other they reach. Returns `None` for a
+    /// layer that runs alone.
+    pub async fn links(&self, nodes: &BTreeSet<NodeId>) -> Option<Links> {
+        let contact = self.contact.as_ref()?;
+        let own_address = BTreeMap::from([(contact.id, contact.addr.to_string())]);
+        let book = self.registry.clone()?.with_addresses(&own_address);
+        Some(contact.connections.links(&book, nodes).await)
     }
 
     /// Returns the faults that call for a restart. A node that only waits for others has no fault.
@@ -212,8 +291,7 @@ impl Replica {
         if let Some(leader) = status.replica.consensus.leader
             && leader != me
         {
-            let is_needed = true;
-            let reply = ask_node(LEADER_TIMEOUT, is_needed, || self.connections.status(leader));
+            let reply = ask_node(FIRST_CALL_TIMEOUT, || self.connections.status(leader));
             tokio::select! {
                 reply = reply => replies.push((leader, reply)),
                 () = self.wait_for_loss_of(me, leader) => {}
@@ -225,7 +303,7 @@ impl Replica {
     /// Returns once the replica no longer follows `leader`.
     ///
     /// A replica soon gives up a leader that hangs, but keeps a distant one. So the probe waits for the
-    /// whole [`LEADER_TIMEOUT`] only if the leader's answer may still come.
+    /// whole [`FIRST_CALL_TIMEOUT`] only if the leader's answer may still come.
     async fn wait_for_loss_of(&self, me: NodeId, leader: NodeId) {
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -244,6 +322,6 @@ impl Replica {
 
 /// Returns why `client`, with what it knows of the cluster, reaches no group.
 pub async fn client_obstacle(client: &Client) -> Option<String> {
-    let error = client.reaches_a_group(LEADER_TIMEOUT).await.err()?;
+    let error = client.reaches_a_group(FIRST_CALL_TIMEOUT).await.err()?;
     Some(format!("it reaches no group: {}", error.to_string().trim_start_matches("not applied: ")))
 }

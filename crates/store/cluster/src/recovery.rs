@@ -108,6 +108,12 @@ impl StoppedNode {
         self.files.file.id
     }
 
+    /// Returns the id of the node's cluster.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.files.file.registry.cluster
+    }
+
     /// Returns how far each replica has come.
     #[must_use]
     pub fn replicas(&self) -> &[ReplicaSummary] {
@@ -128,15 +134,16 @@ impl StoppedNode {
         addrs: &[Addr],
         timeout: Duration,
     ) -> Result<Recovery, RecoveryError> {
-        let cluster = self.files.file.registry.cluster;
-        check_others_are_down(&**network, Some(cluster), &self.files.others).await?;
+        let cluster = self.cluster();
+        check_others_are_down(&**network, Some(cluster), &self.files.others, timeout).await?;
 
-        let mut view = self.survey(network, self.files.file.registry.clone(), addrs).await?;
+        let known = self.files.file.registry.clone();
+        let mut view = self.survey(network, known, addrs, timeout).await?;
         if let Some(services) = &mut self.services {
             // The copies of the nodes are committed, so they win over a log with the same version.
             let logged = services.registry.machine_mut().service().clone();
             if logged.version > view.registry.version {
-                view = self.survey(network, logged, addrs).await?;
+                view = self.survey(network, logged, addrs, timeout).await?;
             }
         }
 
@@ -160,8 +167,9 @@ impl StoppedNode {
         network: &Arc<dyn Network>,
         known: Registry,
         addrs: &[Addr],
+        timeout: Duration,
     ) -> Result<Overview, RecoveryError> {
-        let view = survey(network, known, addrs).await;
+        let view = survey(network, known, addrs, timeout).await?;
         if view.registry.set_of(self.id()) != Some(self.set) {
             return Err(RecoveryError::Removed(self.id()));
         }

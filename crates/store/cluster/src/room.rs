@@ -60,7 +60,15 @@ impl Room {
     /// Returns what a node with this room clearly lacks for data that needs `needed`.
     #[must_use]
     pub fn shortage(self, needed: Self) -> Option<Shortage> {
-        let most = self.with_tolerance();
+        self.shortage_beyond(self.with_tolerance(), needed)
+    }
+
+    /// Like [`shortage`](Self::shortage), but the data may pass no limit at all.
+    pub(crate) fn exact_shortage(self, needed: Self) -> Option<Shortage> {
+        self.shortage_beyond(self, needed)
+    }
+
+    fn shortage_beyond(self, most: Self, needed: Self) -> Option<Shortage> {
         let is_short = |resource: &Resource| needed.of(*resource) > most.of(*resource);
         let resource = Resource::ALL.into_iter().find(is_short)?;
         Some(Shortage { resource, needed_bytes: needed.of(resource), bytes: self.of(resource) })

@@ -4,7 +4,10 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use protocol::NodeId;
 use serde::Serialize;
@@ -18,6 +21,62 @@ pub struct Voter {
     pub node: NodeId,
     /// Whether it is up.
     pub is_up: bool,
+}
+
+/// The nodes that each node of a set has just reached. It lacks the nodes that have not said so.
+///
+/// A leader hears from each follower, but the followers need each other only once the leader has failed.
+/// So a missing link between two of them shows nowhere else.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Links(pub BTreeMap<NodeId, BTreeSet<NodeId>>);
+
+impl Links {
+    /// Returns whether `from` is known to reach `to`.
+    #[must_use]
+    pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
+        from == to || self.0.get(&from).is_some_and(|reached| reached.contains(&to))
+    }
+
+    /// Returns some of `nodes` that all reach each other. It leaves out the node with the most missing
+    /// links, until none is missing.
+    #[must_use]
+    pub fn connected(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+        loop {
+            let count_missing = |node: NodeId| {
+                let is_missing =
+                    |other: &&NodeId| !self.reaches(node, **other) || !self.reaches(**other, node);
+                nodes.iter().filter(is_missing).count()
+            };
+            match nodes.iter().copied().max_by_key(|node| count_missing(*node)) {
+                Some(worst) if count_missing(worst) > 0 => nodes.retain(|node| *node != worst),
+                _ => return nodes,
+            }
+        }
+    }
+
+    /// Returns a sentence for each missing link between `nodes`.
+    #[must_use]
+    pub fn describe_missing(&self, nodes: &[NodeId]) -> Vec<String> {
+        let (tested, untested): (Vec<NodeId>, Vec<NodeId>) =
+            nodes.iter().partition(|node| self.0.contains_key(node));
+        let mut texts = Vec::new();
+        for NodeId(id) in untested {
+            texts.push(format!("node {id} has not said which nodes it reaches"));
+        }
+
+        for (index, &first) in tested.iter().enumerate() {
+            for &second in &tested[index + 1..] {
+                let (NodeId(a), NodeId(b)) = (first, second);
+                texts.push(match (self.reaches(first, second), self.reaches(second, first)) {
+                    (true, true) => continue,
+                    (false, false) => format!("nodes {a} and {b} do not reach each other"),
+                    (false, true) => format!("node {a} does not reach node {b}"),
+                    (true, false) => format!("node {b} does not reach node {a}"),
+                });
+            }
+        }
+        texts
+    }
 }
 
 /// How many nodes can fail, whichever they are, or else how many whole zones.

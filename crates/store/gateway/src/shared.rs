@@ -42,18 +42,28 @@ pub(crate) struct Shared {
 pub struct Store {
     network: Arc<dyn Network>,
     addrs: String,
+    /// The only cluster that the client may use, if that was given.
+    expected_cluster: Option<ClusterId>,
     client: OnceCell<cluster::Client>,
 }
 
 impl Store {
     /// Names a cluster by some of its nodes, as `HOST:PORT,HOST:PORT,...`.
     pub fn new(network: Arc<dyn Network>, addrs: impl Into<String>) -> Self {
-        Self { network, addrs: addrs.into(), client: OnceCell::new() }
+        Self { network, addrs: addrs.into(), expected_cluster: None, client: OnceCell::new() }
     }
 
-    /// Returns the cluster id, once the client has connected. The client stays with that cluster.
+    /// Accepts only the nodes of `cluster`, if that is given. Otherwise the gateway takes the cluster of
+    /// the first node that answers.
+    #[must_use]
+    pub fn with_cluster(self, cluster: Option<ClusterId>) -> Self {
+        Self { expected_cluster: cluster, ..self }
+    }
+
+    /// Returns the cluster id, if it was given or the client has connected. The client stays with that
+    /// cluster.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.connected_client()?.store().shardkv().cluster()
+        self.expected_cluster.or_else(|| self.connected_client()?.store().shardkv().cluster())
     }
 
     /// Returns the client. After an error, nothing has been sent.
@@ -62,7 +72,8 @@ impl Store {
             return Ok(client);
         }
         // Callers do not wait for each other, or the last one would wait for the sum of all timeouts.
-        let connect = cluster::Client::connect_over(Arc::clone(&self.network), &self.addrs);
+        let network = Arc::clone(&self.network);
+        let connect = cluster::Client::connect_to(network, &self.addrs, self.expected_cluster);
         let client = Box::pin(connect).await?;
         Ok(self.client.get_or_init(|| async { client }).await)
     }

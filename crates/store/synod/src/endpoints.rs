@@ -17,8 +17,9 @@ use crate::{
     security,
 };
 
-/// The time limit for a node to report its cluster id. A hung node delays each command this long.
-const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
+/// How much longer than the first node the others may take to report their cluster id. A hung node delays
+/// each command by this time and that of the first reply.
+const CLUSTER_CHECK_MARGIN: Duration = Duration::from_millis(100);
 /// The delay before asking a node again that may be starting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -132,7 +133,8 @@ impl Endpoints {
         retry: Retry,
     ) -> Result<Contact, CliError> {
         let given = self.addrs();
-        let (addr, mut info) = first_reply(&given, time_limit, retry).await?;
+        let FirstReply { addr, mut info, duration } =
+            first_reply(&given, time_limit, retry).await?;
         let Some(kind) = NodeKind::of(&info) else {
             let message = format!("not applied: {addr} runs no store and no locks: correct --addr");
             return Err(CliError::new(Exit::Environment, message));
@@ -148,22 +150,30 @@ impl Endpoints {
         let others: BTreeSet<_> =
             nodes.0.values().chain(&given).filter(|other| **other != addr).collect();
         let mut replies = vec![(&addr, info)];
-        replies.extend(ask_all(others).await);
+        replies.extend(ask_all(others, duration + CLUSTER_CHECK_MARGIN).await);
         check_one_service(&replies)?;
 
         let found = replies.iter().find_map(|(_, info)| info.cluster);
-        if expected.zip(found).is_some_and(|(expected, found)| expected != found) {
-            let hint = "to use that cluster, restart this shell or gateway";
-            let message = format!("not applied: {addr} now leads to another cluster: {hint}");
-            return Err(CliError::new(Exit::Environment, message));
+        if let Some((expected, found)) = expected.zip(found)
+            && expected != found
+        {
+            return Err(CliError::new(
+                Exit::Environment,
+                format!(
+                    "not applied: {addr} now leads to another cluster, {found}, and not to \
+                     {expected}: correct --addr or --cluster, or restart this shell or gateway"
+                ),
+            ));
         }
         Ok(Contact { addr, node, kind, cluster: expected.or(found), nodes, given })
     }
 
-    /// Fails if the given addresses lead to two services. Those that do not answer do not count.
-    pub(crate) async fn check_one_service(&self) -> Result<(), CliError> {
+    /// Fails if the given addresses lead to two services. Returns whether all of them have answered.
+    pub(crate) async fn check_one_service(&self) -> Result<bool, CliError> {
         let given = self.addrs();
-        check_one_service(&ask_all(&given).await)
+        let replies = ask_all(&given, CLUSTER_CHECK_MARGIN).await;
+        check_one_service(&replies)?;
+        Ok(replies.len() == given.len() && replies.iter().all(|(_, info)| info.cluster.is_some()))
     }
 }
 
@@ -174,21 +184,40 @@ async fn ask(addr: &Addr, time_limit: Duration) -> Reply<'_> {
     (addr, fetch_info(&*security::network(), addr, &hello, time_limit).await)
 }
 
-/// Asks all nodes at once, and returns the replies that come within [`CLUSTER_CHECK_TIMEOUT`].
-async fn ask_all<'a>(addrs: impl IntoIterator<Item = &'a Addr>) -> Vec<(&'a Addr, NodeInfo)> {
+/// Asks all nodes at once, and returns the replies that come within `time_limit`.
+async fn ask_all<'a>(
+    addrs: impl IntoIterator<Item = &'a Addr>,
+    time_limit: Duration,
+) -> Vec<(&'a Addr, NodeInfo)> {
     let mut calls = Vec::new();
     for addr in addrs {
-        calls.push(ask(addr, CLUSTER_CHECK_TIMEOUT));
+        calls.push(ask(addr, time_limit));
     }
     let replies = join_all(calls).await;
     replies.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?))).collect()
 }
 
+/// The reply that has come first.
+struct FirstReply {
+    addr: Addr,
+    info: NodeInfo,
+    /// The time that it has taken, without earlier attempts.
+    duration: Duration,
+}
+
 /// Asks `addr` until it replies, turns out to be wrong, or `deadline` has passed.
-async fn ask_until(addr: &Addr, deadline: Instant, retry: Retry) -> Reply<'_> {
+async fn ask_until(
+    addr: &Addr,
+    deadline: Instant,
+    retry: Retry,
+) -> Result<FirstReply, (&Addr, HandshakeError)> {
     loop {
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        match ask(addr, time_left.max(CLUSTER_CHECK_TIMEOUT)).await {
+        let start = Instant::now();
+        let time_left = deadline.saturating_duration_since(start);
+        match ask(addr, time_left.max(CLUSTER_CHECK_MARGIN)).await {
+            (_, Ok(info)) => {
+                return Ok(FirstReply { addr: addr.clone(), info, duration: start.elapsed() });
+            }
             // `NotFound` is an unknown host.
             (_, Err(HandshakeError::Io(error)))
                 if retry == Retry::UntilTimeLimit
@@ -197,7 +226,7 @@ async fn ask_until(addr: &Addr, deadline: Instant, retry: Retry) -> Reply<'_> {
             {
                 sleep(RETRY_INTERVAL).await;
             }
-            reply => return reply,
+            (_, Err(error)) => return Err((addr, error)),
         }
     }
 }
@@ -206,15 +235,15 @@ async fn first_reply(
     addrs: &[Addr],
     time_limit: Duration,
     retry: Retry,
-) -> Result<(Addr, NodeInfo), CliError> {
+) -> Result<FirstReply, CliError> {
     let deadline = net::deadline_after(time_limit);
     let mut replies: FuturesUnordered<_> =
         addrs.iter().map(|addr| ask_until(addr, deadline, retry)).collect();
     let mut causes = Vec::new();
-    while let Some((addr, reply)) = replies.next().await {
+    while let Some(reply) = replies.next().await {
         match reply {
-            Ok(info) => return Ok((addr.clone(), info)),
-            Err(error) => causes.push((addr, error)),
+            Ok(reply) => return Ok(reply),
+            Err(cause) => causes.push(cause),
         }
     }
 

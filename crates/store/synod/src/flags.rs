@@ -33,6 +33,10 @@ pub(crate) struct ClientFlags {
     #[arg(long, global = true, env = "SYNOD_ADDR", value_name = "HOST:PORT,...")]
     #[arg(help_heading = "Connection")]
     pub(crate) addr: Option<Endpoints>,
+    /// Use no other cluster than this one, whose id `synod status` prints.
+    #[arg(long, global = true, env = "SYNOD_CLUSTER", value_name = "ID")]
+    #[arg(value_parser = parse_cluster, help_heading = "Connection")]
+    pub(crate) cluster: Option<ClusterId>,
     /// Retry a request for this long.
     #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value = "5s")]
     #[arg(value_name = "DURATION", value_parser = parse_duration, help_heading = "Connection")]
@@ -45,8 +49,13 @@ impl ClientFlags {
         self.addr.clone().unwrap_or_default()
     }
 
-    /// Returns the cluster of the shell that runs this command, unless the command has another `--addr`.
+    /// Returns `--cluster`, or else the cluster of the shell that runs this command.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.cluster.or_else(|| self.shell_cluster())
+    }
+
+    /// Returns the cluster of the shell that runs this command, unless the command has another `--addr`.
+    fn shell_cluster(&self) -> Option<ClusterId> {
         let text = std::env::var(SHELL_CLUSTER).ok()?;
         let (id, shell_addr) = text.split_once(' ')?;
         if shell_addr.parse().ok() != self.addr {
@@ -59,6 +68,11 @@ impl ClientFlags {
 /// Returns the command-line spelling of an enum value.
 pub(crate) fn value_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// Parses the id of a cluster.
+pub(crate) fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
+    text.parse().map_err(|_| "a cluster's id has up to 16 hexadecimal digits: see `synod status`")
 }
 
 /// Parses a duration, which must have a unit.

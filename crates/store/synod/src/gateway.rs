@@ -14,12 +14,13 @@ use cluster::DEFAULT_ADDR;
 use gateway::{Config, Gateway, Limits, Monitor, Store, users::Users};
 use net::{Addr, HostPort};
 use paxosrsm::memory::MemoryLimit;
+use protocol::ClusterId;
 use wal::OpenError;
 
 use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
-    flags::{Format, parse_duration},
+    flags::{Format, parse_cluster, parse_duration},
     memory, monitor, security,
     signals::Signals,
 };
@@ -93,6 +94,9 @@ pub(crate) struct ServeFlags {
     /// Serve the cluster of these nodes [default: 127.0.0.1:7001].
     #[arg(long, env = "SYNOD_ADDR", value_name = "HOST:PORT,...")]
     addr: Option<Endpoints>,
+    /// Serve no other cluster than this one, whose id `synod status` prints.
+    #[arg(long, env = "SYNOD_CLUSTER", value_name = "ID", value_parser = parse_cluster)]
+    cluster: Option<ClusterId>,
     #[command(flatten)]
     gateway: GatewayFlags,
 }
@@ -188,11 +192,11 @@ impl Ports {
         }
     }
 
-    /// Starts the gateway, if it has a port, and says where it is. It serves the keys of the cluster at
-    /// `store`, if there is one.
+    /// Starts the gateway, if it has a port, and says where it is. It serves the keys of `store`,
+    /// if there is one.
     pub(crate) fn start(
         self,
-        store: Option<&str>,
+        store: Option<Store>,
         monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
         let Self { redis, http, users, memory, remarks } = self;
@@ -215,7 +219,6 @@ impl Ports {
             eprintln!("without users, only /health and /ready answer: {hint}");
         }
 
-        let store = store.map(|addrs| Store::new(security::network(), addrs));
         let monitor = Arc::new(monitor);
         let memory = memory.unwrap_or_else(|| memory::limit_up_to(u64::MAX));
         let limits = Arc::new(move || Limits::within(&memory));
@@ -244,8 +247,9 @@ pub(crate) async fn serve(flags: &ServeFlags, format: Format) -> Result<(), CliE
 
     let signals = Signals::install(None)?;
     let nodes = flags.addr.clone().unwrap_or_default().addrs();
-    let store = nodes.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
-    let gateway = ports.start(Some(&store), monitor::of_gateway(nodes))?;
+    let addrs = nodes.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
+    let store = Store::new(security::network(), addrs).with_cluster(flags.cluster);
+    let gateway = ports.start(Some(store), monitor::of_gateway(nodes))?;
     signals.announce(&addr, format)?;
 
     signals.wait().await;

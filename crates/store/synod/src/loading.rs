@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fs, path::Path, sync::Arc, time::Duration};
 use bytesize::ByteSize;
 use cluster::{
     inspect::RETRY_INTERVAL,
-    probe::{Hosted, Probe, Replica},
+    probe::{Hosted, Prober, Replica},
 };
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use net::{Addr, Network};
@@ -103,9 +103,10 @@ impl LoadGuard {
             })
         };
 
+        let prober = Prober::new(network, addr, Hosted::ByRegistry);
         while self.0.is_some() {
             // A starting node lists no replicas yet. Nor does a spare, but it has no files to watch for.
-            if let Ok(probe) = Probe::ask(&network, &addr, &Hosted::ByRegistry).await
+            if let Ok(probe) = prober.ask().await
                 && !probe.replicas.is_empty()
             {
                 // Every replica is visited, because `is_loaded` notes its first answer.

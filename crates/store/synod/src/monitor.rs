@@ -1,5 +1,7 @@
 //! The monitors of this process. Unless it is a node of `synod start`, it wraps the gateway's.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use cluster::probe::DISK_HANGS;
 use futures_util::future::BoxFuture;
 use gateway::{
@@ -21,15 +23,27 @@ pub(crate) fn of_node(node: LocalNode) -> StoreMonitor {
 /// Returns the monitor of a node of `synod serve`. `pb_server` is its id if it runs `pbservice`.
 pub(crate) fn of_layer(node: LocalNode, pb_server: Option<NodeId>) -> impl Monitor {
     let endpoints = Endpoints::Seeds(vec![node.addr.clone()]);
-    let pb_server = pb_server.map(|id| PbServer { id, addr: node.addr.clone() });
-    ServiceMonitor { inner: of_node(node), endpoints, has_node: true, pb_server }
+    let pb_server = pb_server.map(|id| PbServer::new(id, &node.addr));
+    ServiceMonitor {
+        inner: of_node(node),
+        endpoints,
+        has_node: true,
+        is_one_service: false.into(),
+        pb_server,
+    }
 }
 
 /// Returns the monitor of a process that runs no node, and reaches its store at `addrs`.
 pub(crate) fn of_gateway(addrs: Vec<Addr>) -> impl Monitor {
     let inner = StoreMonitor::of_gateway(security::network(), addrs.clone());
     let inner = inner.with_certificates(security::certificates());
-    ServiceMonitor { inner, endpoints: Endpoints::Seeds(addrs), has_node: false, pb_server: None }
+    ServiceMonitor {
+        inner,
+        endpoints: Endpoints::Seeds(addrs),
+        has_node: false,
+        is_one_service: false.into(),
+        pb_server: None,
+    }
 }
 
 /// A monitor whose status is that of whatever runs at `endpoints`.
@@ -37,25 +51,44 @@ struct ServiceMonitor {
     inner: StoreMonitor,
     endpoints: Endpoints,
     has_node: bool,
+    /// Whether all `endpoints` have been seen to lead to one service. The gateway's client then stays with
+    /// that service, so the probes need not ask again.
+    is_one_service: AtomicBool,
     /// The primary/backup server in this process, if there is one.
     pb_server: Option<PbServer>,
 }
 
-#[derive(Clone)]
 struct PbServer {
     id: NodeId,
-    addr: Addr,
+    connections: pbservice::Connections,
+}
+
+impl PbServer {
+    fn new(node: NodeId, addr: &Addr) -> Self {
+        // The view service is not called, so its address does not matter.
+        let connections =
+            pbservice::Connections::new(security::network(), addr.clone(), net::random_nonce());
+        let member = viewservice::Member { node, incarnation: Incarnation::default() };
+        connections.add_server(&viewservice::MemberAddr { member, addr: addr.to_string() });
+        Self { id: node, connections }
+    }
 }
 
 impl ServiceMonitor {
     async fn pb_status(&self) -> Option<NodeStatus> {
-        let PbServer { id: node, addr } = self.pb_server.clone()?;
-        // The view service is not called, so its address does not matter.
-        let store =
-            pbservice::Connections::new(security::network(), addr.clone(), net::random_nonce());
-        let member = viewservice::Member { node, incarnation: Incarnation::default() };
-        store.add_server(&viewservice::MemberAddr { member, addr: addr.to_string() });
-        store.status(node).await.ok()
+        let server = self.pb_server.as_ref()?;
+        server.connections.status(server.id).await.ok()
+    }
+
+    /// Returns why the addresses of a gateway without a node do not lead to one service.
+    async fn address_obstacle(&self) -> Option<String> {
+        if !self.is_one_service.load(Relaxed) {
+            match self.endpoints.check_one_service().await {
+                Ok(have_all_answered) => self.is_one_service.store(have_all_answered, Relaxed),
+                Err(error) => return Some(error.message.replace("not applied: ", "")),
+            }
+        }
+        None
     }
 
     /// Returns why the primary/backup server in this process is not ready, if there is a reason.
@@ -89,10 +122,7 @@ impl Monitor for ServiceMonitor {
     fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             if !self.has_node {
-                return match self.endpoints.check_one_service().await {
-                    Ok(()) => Vec::new(),
-                    Err(error) => vec![error.message.replace("not applied: ", "")],
-                };
+                return self.address_obstacle().await.into_iter().collect();
             }
 
             let mut obstacles = self.inner.readiness().await;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use cluster::{
-    health::{Health, HealthLevel, Replies, out_of_space},
-    inspect::{RETRY_INTERVAL, ask_node},
+    health::{Health, HealthLevel, NoReply, Replies, out_of_space},
+    inspect::{PROBE_TIMEOUT, RETRY_INTERVAL, ask_node},
 };
 use futures_util::future::join_all;
 use pbservice::ServerRole;
@@ -24,12 +24,11 @@ pub(crate) struct Pair {
 pub(crate) async fn inspect(
     store: &pbservice::Connections,
     time_limit: Duration,
-) -> Result<Pair, String> {
+) -> Result<Pair, NoReply> {
     let start = Instant::now();
     let view_status = loop {
         let time_left = time_limit.saturating_sub(start.elapsed());
-        let is_needed = true;
-        match ask_node(time_left, is_needed, || store.view_status()).await {
+        match ask_node(time_left, || store.view_status()).await {
             Err(error) if store.is_misconfigured() => return Err(error),
             Err(_) if start.elapsed() + RETRY_INTERVAL < time_limit => sleep(RETRY_INTERVAL).await,
             view_status => break view_status?,
@@ -39,8 +38,10 @@ pub(crate) async fn inspect(
     let calls = view_status.servers.iter().map(|entry| async move {
         store.add_server(&entry.server);
         let node = entry.server.member.node;
-        let is_needed = entry.role != viewservice::ViewRole::Idle;
-        (node, ask_node(time_limit, is_needed, || store.status(node)).await)
+        // The verdict does not depend on an idle server, so a dead one must not delay it.
+        let is_idle = entry.role == viewservice::ViewRole::Idle;
+        let time_limit = if is_idle { time_limit.min(PROBE_TIMEOUT) } else { time_limit };
+        (node, ask_node(time_limit, || store.status(node)).await)
     });
     let servers = join_all(calls).await;
     Ok(Pair { view_status, servers })
@@ -57,8 +58,14 @@ pub fn pair_health(
         let (_, reply) = servers.iter().find(|(node, _)| *node == server.member.node)?;
         Some(&reply.as_ref().ok()?.server)
     };
+    let is_down = |server: &MemberAddr| {
+        servers.iter().any(|(node, reply)| {
+            *node == server.member.node && reply.as_ref().is_err_and(|error| error.is_port_closed)
+        })
+    };
     let defect = |server: &MemberAddr| match reply(server) {
-        None => Some(format!("{} is unreachable", name(server))),
+        None if is_down(server) => Some(format!("{} is down", name(server))),
+        None => Some(format!("{} is not reached", name(server))),
         Some(reply) => reply.is_disk_stalled.then(|| format!("the disk of {} hangs", name(server))),
     };
 
@@ -73,7 +80,10 @@ pub fn pair_health(
         (_, Some(primary)) => primary,
     };
     if let Some(defect) = defect(primary) {
-        return Health::new(HealthLevel::NotServing, format!("the primary has failed: {defect}"));
+        return Health::new(
+            HealthLevel::NotServing,
+            format!("the primary does not serve: {defect}"),
+        );
     }
     // A server with an older view is about to adopt the current one.
     if let Some(reply) = reply(primary).filter(|reply| reply.view.number >= status.view.number)

@@ -49,7 +49,7 @@ impl Drop for Run {
 fn store_tells_the_truth_and_gets_healthy_again() {
     // Each seed begins with another act of the operator, and takes several seconds. The third is the
     // first with a long outage.
-    let count = if simulator::is_shallow() { 3 } else { 10 };
+    let count = if simulator::is_shallow() { 3 } else { 12 };
     let end = simulator::seed_range(count).end;
     let mut ahead = None;
     let summaries = simulator::seeds(count, |seed| {

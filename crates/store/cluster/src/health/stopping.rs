@@ -22,7 +22,8 @@ pub enum StopObstacle {
     Never(String),
 }
 
-/// Checks that each group in which `node` votes has a majority of other voters that have caught up.
+/// Checks that each group in which `node` votes could go on without it. That takes a majority of other
+/// voters that have all that was committed before the `report`, have room, and reach each other.
 ///
 /// Only the replies of the replicas count. The registry's leader needs two seconds to notice that the
 /// previous node has stopped.
@@ -71,13 +72,25 @@ fn check_group(
     };
     let (current, missing): (Vec<NodeId>, Vec<NodeId>) =
         group.voters().into_iter().filter(|other| *other != node).partition(has_caught_up);
-    if current.len() >= group.majority() {
-        return Ok(());
+    if current.len() < group.majority() {
+        return Err(StopObstacle::NotYet(if missing.is_empty() {
+            format!("{id} has too few voters to go on without it")
+        } else {
+            format!("{id} waits for {} to be up and to catch up", name_nodes(missing))
+        }));
     }
 
-    Err(StopObstacle::NotYet(if missing.is_empty() {
-        format!("{id} has too few voters to go on without it")
-    } else {
-        format!("{id} waits for {} to be up and to catch up", name_nodes(missing))
-    }))
+    let with_room = group.with_room(current.clone());
+    if with_room.len() < group.majority() {
+        let full = name_nodes(current.into_iter().filter(|other| !with_room.contains(other)));
+        return Err(StopObstacle::NotYet(format!("{id} waits for more space on {full}")));
+    }
+
+    if let Some(links) = &group.links
+        && links.connected(with_room.clone()).len() < group.majority()
+    {
+        let missing = links.describe_missing(&with_room).join(", and ");
+        return Err(StopObstacle::NotYet(format!("{id} needs it, because {missing}")));
+    }
+    Ok(())
 }

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use net::{Addr, ConnectionLimits, Identity, RpcService, Server, limits::CONNECT_TIMEOUT};
+use futures_util::future::join_all;
+use net::{
+    Addr, ConnectionLimits, Freshness, Identity, RpcService, Server,
+    limits::{CONNECT_TIMEOUT, FIRST_CALL_TIMEOUT},
+};
 use protocol::{ClusterId, NodeId};
 use tokio::{
     sync::watch,
@@ -14,7 +18,7 @@ use crate::{
     Config, NodeError, SERVICE,
     config::{DEFAULT_REPLICAS, is_loopback, is_wildcard},
     founding::{Answers, Decision, Description, decide},
-    message::{Failure, NO_ID, Reply, Request, SLOW_CONNECT_TIMEOUT, ask, describe, describe_all},
+    message::{Failure, NO_ID, Reply, Request, ask, describe, describe_all},
     registry::{MAX_NAME_BYTES, NodeEntry, Registry},
     router::Router,
     storage::{DataDir, NodeFile},
@@ -30,7 +34,8 @@ const FIRST_REPORT_DELAY: Duration = FOUNDING_DELAY.saturating_add(Duration::fro
 /// The time between two such lines.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long an empty node listens for a call from an existing cluster before it founds one.
+/// How long an empty node listens for a call from an existing cluster before it founds one. The time
+/// counts once all addresses of `--join` answer, because only then is the network known to be up.
 /// A node that has lost its leader must have time to begin its search, and then to connect.
 const FOUNDING_DELAY: Duration = MAX_TIME_TO_SEARCH.saturating_add(CONNECT_TIMEOUT);
 /// How long such a call keeps the nodes from founding.
@@ -121,6 +126,7 @@ pub(super) async fn enter(
         disk: file.as_ref().map_or_else(|| dir.disk_id(), |file| file.disk),
         join: config.join.iter().map(Addr::to_string).collect(),
         replicas: config.replicas,
+        cluster: config.cluster,
         member: file.as_ref().map(|file| (file.id, file.registry.clone())),
         ..Description::default()
     };
@@ -174,7 +180,7 @@ async fn reenter(
     }
 
     // Two replicas with one disk id could each vote once. So this comes before they start.
-    let address = match describe(&config.network, &file.address, None, CONNECT_TIMEOUT).await {
+    let address = match describe(&config.network, &file.address, None, FIRST_CALL_TIMEOUT).await {
         // The old address still leads to this node.
         Ok(other) if other.instance == me.instance => address.or(Some(file.address.clone())),
         Ok(other) if other.disk == me.disk => return Err(NodeError::Copy(file.address)),
@@ -191,6 +197,14 @@ async fn reenter(
 
 /// Fails if the options contradict the cluster that has `registry`.
 fn check_settings(config: &Config, registry: &Registry) -> Result<(), NodeError> {
+    if let Some(given) = config.cluster
+        && given != registry.cluster
+    {
+        return Err(NodeError::Config(format!(
+            "this data directory belongs to cluster {}, not to {given}: correct --data or --cluster",
+            registry.cluster
+        )));
+    }
     if config.replicas.is_some_and(|replicas| replicas != registry.replicas) {
         return Err(NodeError::Config(format!(
             "the cluster was founded with --replicas {}: omit that flag",
@@ -224,6 +238,18 @@ fn check_not_denied(me: &Description, answers: &Answers<Failure>) -> Result<(), 
     }
 }
 
+/// Asks the nodes of `--join` who they are. A name must have a fresh answer of the name server: at its
+/// earlier address there may be an empty node, while the name now leads to a node of a cluster.
+async fn describe_join(config: &Config, me: &Description) -> Answers<Failure> {
+    let describe_fresh = async |addr: &String| {
+        let resolved = config.network.resolve(&addr.as_str().into(), Freshness::RequireFresh).await;
+        resolved.map_err(|error| Failure::Other(error.to_string()))?;
+        describe(&config.network, addr, None, FIRST_CALL_TIMEOUT).await
+    };
+    let answers = join_all(me.join.iter().map(describe_fresh)).await;
+    me.join.iter().cloned().zip(answers).collect()
+}
+
 /// Founds or joins a cluster.
 async fn get_id(
     config: &Config,
@@ -236,9 +262,16 @@ async fn get_id(
     let mut report_at = started + FIRST_REPORT_DELAY;
     // No existing cluster can know a node that admits no others, or that has a random port.
     let may_be_called = !config.is_single_node && !has_any_port(config);
+    let mut all_answer_since = None;
 
     loop {
-        let answers = describe_all(&config.network, &me.join, None).await;
+        let answers = describe_join(config, me).await;
+        let listening_time = if answers.values().all(Result::is_ok) {
+            all_answer_since.get_or_insert_with(Instant::now).elapsed()
+        } else {
+            all_answer_since = None;
+            Duration::ZERO
+        };
         let address = own_address(config, bound).or_else(|| listed_address(me, &answers));
         if address.is_none() && answers.values().all(Result::is_ok) {
             return Err(no_address_error(bound));
@@ -270,8 +303,8 @@ async fn get_id(
                 return Err(alone_error(bound));
             }
             // The nodes of an existing cluster get the time to call. The next round decides again.
-            (Decision::Found(_), _) if may_be_called && started.elapsed() < FOUNDING_DELAY => {
-                sleep(FOUNDING_DELAY.saturating_sub(started.elapsed())).await;
+            (Decision::Found(_), _) if may_be_called && listening_time < FOUNDING_DELAY => {
+                sleep(FOUNDING_DELAY.saturating_sub(listening_time)).await;
                 continue;
             }
             (Decision::Found(founders), Some(entry)) => {
@@ -281,7 +314,7 @@ async fn get_id(
                 return Ok(new_file(NodeId(1), entry, registry));
             }
             (Decision::Register(addrs), Some(entry)) => {
-                let member = answers.values().flatten().find_map(|node| node.member.as_ref());
+                let member = answers[&addrs[0]].as_ref().ok().and_then(|node| node.member.as_ref());
                 let (_, registry) = member.expect("`addrs` are those of members");
                 check_settings(config, registry)?;
                 dir.save_disk_id(me.disk)?;
@@ -316,7 +349,8 @@ async fn register(
     let mut causes = Vec::new();
     for addr in addrs {
         let request = Request::Register(entry.clone());
-        match ask(&config.network, addr, Some(cluster), request, SLOW_CONNECT_TIMEOUT).await {
+        let identity = Identity::client_of(cluster);
+        match ask(&config.network, addr, identity, request, FIRST_CALL_TIMEOUT).await {
             Ok(Reply::Registered(registry)) => {
                 if let Some(id) = registry.node_with(entry.disk) {
                     return Ok(Registration::Done(Box::new(new_file(id, entry, registry))));

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The time between two rounds of the search for the others.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time from the last poll of a node to its first search. Empty nodes rely on it: they
 /// found a new cluster if no search reaches them.
 pub(super) const MAX_TIME_TO_SEARCH: Duration = MAX_SILENCE.saturating_add(SEARCH_INTERVAL);
@@ -159,6 +159,7 @@ impl Host {
             disk: self.disk,
             join: self.config.join.iter().map(Addr::to_string).collect(),
             replicas: self.config.replicas,
+            cluster: self.config.cluster,
             addresses,
             member: Some((self.id, self.registry.borrow().clone())),
             caller: None,

@@ -105,7 +105,8 @@ fn log_outages(previous: Option<&Overview>, view: &Overview) {
         let was_down = previous.is_some_and(|previous| has_outage(previous, node));
         let is_down = has_outage(view, node);
         if is_down && !was_down {
-            tracing::warn!("node {} at {} is down", node.0, entry.address);
+            let state = if view.is_silent(node) { "not reached" } else { "down" };
+            tracing::warn!("node {} at {} is {state}", node.0, entry.address);
         } else if was_down && !is_down {
             tracing::info!("node {} is back", node.0);
         }

@@ -1,17 +1,18 @@
 //! Serves the requests to a node that has an id.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use net::{ConnectionLimits, RpcService, RunningNode, Server, limits::CONNECT_TIMEOUT};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use net::{ConnectionLimits, RpcService, RunningNode, Server, limits::FIRST_CALL_TIMEOUT};
 use protocol::NodeId;
 
 use super::{handover, host::Host};
 use crate::{
     SERVICE,
-    message::{RESTORE_LEASE, Reply, Request, describe},
+    message::{CALL_TIMEOUT, RESTORE_LEASE, Reply, Request, describe},
     overview::Overview,
     planner::{RemovalRefusal, Step, plan_cancellation, plan_removal},
-    registry::{Change, Command, NodeEntry, Refusal},
+    registry::{Change, Command, FIRST_SET, NodeEntry, Refusal},
 };
 
 pub(super) fn start(host: &Arc<Host>) -> RunningNode {
@@ -47,7 +48,13 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
             let room = host.room();
             Reply::Polled { registry_version: host.registry.borrow().version, room }
         }
-        Request::Overview => Reply::Overview(Box::new(overview()?)),
+        Request::Overview => match overview() {
+            Ok(view) => Reply::Overview(Box::new(view)),
+            Err(_) if caller.is_none() => forward_overview(host).await?,
+            Err(reason) => return Err(reason.into()),
+        },
+        Request::Reach(nodes) => Reply::Reached(reach(host, nodes).await),
+        Request::Padded(_) => Reply::Noted,
         Request::Remarks => Reply::Remarks(host.config.remarks.clone()),
         Request::Unreached => Reply::Unreached(handover::unreached(host).await),
         Request::Restoring { is_running } => {
@@ -66,6 +73,36 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
     })
 }
 
+/// Asks the other nodes of the first set for the overview, on behalf of a client that may reach only
+/// this node.
+async fn forward_overview(host: &Host) -> Result<Reply, String> {
+    let book = host.address_book();
+    let others = book.nodes_of(FIRST_SET).filter(|node| *node != host.id);
+    let mut replies: FuturesUnordered<_> =
+        others.map(|node| host.connections.call(&book, node, Request::Overview)).collect();
+
+    let first_overview = async {
+        while let Some(reply) = replies.next().await {
+            if let Ok(reply @ Reply::Overview(_)) = reply {
+                return Some(reply);
+            }
+        }
+        None
+    };
+    let reply = tokio::time::timeout(CALL_TIMEOUT, first_overview).await;
+    reply.ok().flatten().ok_or_else(|| "it reaches no leader of the registry".to_owned())
+}
+
+/// Returns those of `nodes` that are in this node's set, and answer it.
+async fn reach(host: &Host, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let book = &host.address_book();
+    let Some(gid) = book.set_of(host.id) else { return BTreeSet::new() };
+    let others = book.nodes_of(gid).filter(|node| *node != host.id && nodes.contains(node));
+
+    let test = |node| async move { host.connections.test_link(book, node).await.then_some(node) };
+    join_all(others.map(test)).await.into_iter().flatten().collect()
+}
+
 /// Submits the change that was planned from `view` for a request of the operator.
 async fn change_removal(
     host: &Host,
@@ -76,7 +113,7 @@ async fn change_removal(
     let Ok(Some(change)) = planned else {
         // Nothing is submitted, so the registry cannot refuse an outdated view. But the view may lack
         // the effect of the operator's previous request.
-        let registry = host.connections.read(&book, Some(host.id)).await.ok_or(NO_MAJORITY)?;
+        let registry = host.connections.read(&book, Some(host.id)).await.ok_or(NO_REGISTRY)?;
         if registry.version != view.registry.version {
             return Err(Refusal::Outdated.to_string());
         }
@@ -85,12 +122,12 @@ async fn change_removal(
 
     let command = Command { version: view.registry.version, change };
     let result = host.connections.submit(&book, Some(host.id), &command).await;
-    result.ok_or(NO_MAJORITY)?.map_err(|refusal| refusal.to_string())?;
+    result.ok_or(NO_REGISTRY)?.map_err(|refusal| refusal.to_string())?;
     tracing::info!("{}, as the operator has asked", Step::Registry(command));
     Ok(Reply::Removal(Ok(())))
 }
 
-const NO_MAJORITY: &str = "its registry has no majority: see `synod node list`";
+const NO_REGISTRY: &str = "its registry does not answer: see `synod status`";
 
 /// Enters an empty node into the registry, once it has answered at its address. The version is read
 /// first, so that answer cannot be old.
@@ -101,8 +138,8 @@ async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
     }
 
     let book = host.address_book();
-    let version = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?.version;
-    let found = describe(&host.config.network, &entry.address, None, CONNECT_TIMEOUT).await;
+    let version = host.connections.read(&book, None).await.ok_or(NO_REGISTRY)?.version;
+    let found = describe(&host.config.network, &entry.address, None, FIRST_CALL_TIMEOUT).await;
     let cause = match found {
         Ok(node) if node.disk == entry.disk => None,
         Ok(_) => Some("another node is there".to_owned()),
@@ -116,9 +153,9 @@ async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
     }
 
     let command = Command { version, change: Change::Register(entry) };
-    match host.connections.submit(&book, None, &command).await.ok_or(NO_MAJORITY)? {
+    match host.connections.submit(&book, None, &command).await.ok_or(NO_REGISTRY)? {
         Ok(()) => {
-            let registry = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?;
+            let registry = host.connections.read(&book, None).await.ok_or(NO_REGISTRY)?;
             Ok(Reply::Registered(registry))
         }
         Err(refusal @ Refusal::Outdated) => Err(refusal.to_string()),

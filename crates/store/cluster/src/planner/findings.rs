@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use protocol::{Gid, NodeId};
 
 use super::{
-    choose_spare, count_in_zone, fitting_spare, free_spares, members, missing_founder, name_nodes,
-    needs_repair, room,
+    count_in_zone, fitting_spare, free_spares, members, missing_founder, name_nodes, needs_repair,
+    room, successor_in_place,
 };
 use crate::{
     health::{Fault, MemberState},
@@ -116,9 +116,10 @@ fn stalled_founding(view: &Overview, gid: Gid) -> Option<Notice> {
     if gid == FIRST_SET || view.registry.sets[&gid].phase != Phase::Founding {
         return None;
     }
-    let NodeId(id) = missing_founder(view, gid)?;
-    let hint = format!("start it again, or run `synod node remove {id}`");
-    Some(Notice::remark(format!("the new {gid} waits for node {id}, which is down: {hint}")))
+    let node = missing_founder(view, gid)?;
+    let Fault { problem, step } = fault_of(view, gid, node);
+    let hint = format!("{step}, or run `synod node remove {}`", node.0);
+    Some(Notice::remark(format!("the new {gid} waits, because {problem}: {hint}")))
 }
 
 /// Explains a set in which some group has no leader.
@@ -138,18 +139,48 @@ fn no_leader(view: &Overview, gid: Gid) -> Option<Notice> {
         )));
     }
 
-    let (emptied, stopped): (Vec<NodeId>, Vec<NodeId>) =
-        missing.into_iter().partition(|node| view.emptied.contains(node));
-    let mut steps = Vec::new();
-    if !stopped.is_empty() {
-        steps.push(format!("start {}", name_nodes(stopped)));
+    // A node that is not reached may well vote, so only the others can show that a majority is missing.
+    let may_vote = |group, node| can_vote(view, group, node) || is_unknown(view, group, node);
+    let lacks_majority = GroupId::of_set(gid).any(|group| {
+        let voters = voters(view, group);
+        let at_most = voters.iter().filter(|node| may_vote(group, **node)).count();
+        view.leader(group).is_none() && 2 * at_most <= voters.len()
+    });
+    let problem = if lacks_majority { "no majority" } else { "no leader that answers" };
+    let steps = steps_for(view, gid, missing).join(", and ");
+    Some(Notice::blocked(format!("{gid} has {problem}: {steps}")))
+}
+
+/// Returns what the operator can do about the `missing` voters of the set `gid`.
+fn steps_for(view: &Overview, gid: Gid, missing: BTreeSet<NodeId>) -> Vec<String> {
+    let mut stopped = Vec::new();
+    let mut emptied = Vec::new();
+    let mut hung = Vec::new();
+    let mut unreached = Vec::new();
+    for node in missing {
+        let has_state = |state| {
+            let mut replicas = GroupId::of_set(gid).filter_map(|group| view.replica(group, node));
+            replicas.any(|replica| replica.state == state)
+        };
+        if view.stopped.contains(&node) {
+            stopped.push(node);
+        } else if view.emptied.contains(&node) || has_state(MemberState::Refused) {
+            emptied.push(node);
+        } else if has_state(MemberState::DiskHangs) {
+            hung.push(node);
+        } else {
+            unreached.push(node);
+        }
     }
-    if !emptied.is_empty() {
-        let nodes = name_nodes(emptied);
-        steps.push(format!("restart {nodes} with the original --data in place of an empty one"));
-    }
-    let hint = "or, if the disks are lost, see `synod node recover --help`";
-    Some(Notice::blocked(format!("{gid} has no majority: {} {hint}", steps.join(", and "))))
+
+    let steps = [
+        ("start", stopped, ""),
+        ("restart", emptied, " with the original --data in place of an empty one"),
+        ("repair the disk of", hung, ""),
+        ("check the machine and the network of", unreached, " (not reached)"),
+    ];
+    let needed = steps.into_iter().filter(|(_, nodes, _)| !nodes.is_empty());
+    needed.map(|(verb, nodes, rest)| format!("{verb} {}{rest}", name_nodes(nodes))).collect()
 }
 
 /// Returns the [missing voters](missing_voters) of all groups of a set that have no leader.
@@ -158,27 +189,39 @@ pub(super) fn missing_voters_of_set(view: &Overview, gid: Gid) -> BTreeSet<NodeI
     leaderless.flat_map(|group| missing_voters(view, group)).collect()
 }
 
-/// Returns the voters of a group that cannot vote, unless the others are a majority.
+/// Returns the voters of a group that are not known to be able to vote, unless the others are a majority.
 fn missing_voters(view: &Overview, group: GroupId) -> Vec<NodeId> {
-    let can_vote = |node| {
-        let Some(replica) = view.replica(group, node) else { return false };
-        view.has_data(group, node)
-            && !matches!(replica.state, MemberState::DiskHangs | MemberState::Refused)
-    };
+    let (able, missing): (Vec<NodeId>, Vec<NodeId>) =
+        voters(view, group).into_iter().partition(|node| can_vote(view, group, *node));
+    if able.len() > missing.len() { Vec::new() } else { missing }
+}
 
+/// Returns the voters of the newest membership that a replica of `group` has reported.
+fn voters(view: &Overview, group: GroupId) -> Vec<NodeId> {
     let replicas = view.groups.get(&group).into_iter().flat_map(|report| report.replicas.values());
     let memberships = replicas.filter_map(|replica| replica.membership.as_ref());
-    let newest = memberships.max_by_key(|membership| membership.number);
-    let voters = match newest {
-        Some(membership) if membership.is_quorum(can_vote) => Vec::new(),
+    match memberships.max_by_key(|membership| membership.number) {
         Some(membership) => membership.voters.keys().copied().collect(),
-        // No replica that answers was ever added, so the voters are among the silent nodes.
+        // No replica that answers was ever added, so the voters are among the others.
         None => {
             let nodes = view.registry.nodes_of(group.set());
             nodes.filter(|node| view.replica(group, *node).is_none()).collect()
         }
-    };
-    voters.into_iter().filter(|node| !can_vote(*node)).collect()
+    }
+}
+
+/// Returns whether the replica of `node` has answered, and has a disk with which it can vote.
+fn can_vote(view: &Overview, group: GroupId, node: NodeId) -> bool {
+    let Some(replica) = view.replica(group, node) else { return false };
+    view.has_data(group, node)
+        && !matches!(replica.state, MemberState::DiskHangs | MemberState::Refused)
+}
+
+/// Returns whether the replica of `node` has not answered, and nothing shows that it is gone.
+fn is_unknown(view: &Overview, group: GroupId, node: NodeId) -> bool {
+    view.replica(group, node).is_none()
+        && !view.stopped.contains(&node)
+        && !view.emptied.contains(&node)
 }
 
 /// Explains a node that does not work.
@@ -192,9 +235,9 @@ fn down(view: &Overview, gid: Gid, node: NodeId) -> Option<Notice> {
     Some(if view.leader(GroupId::Registry).is_none() {
         // Only the registry's leader replaces nodes, so a spare is of no help now.
         Notice::blocked(problem)
-    } else if let Some(spare) = view.spare_in_place_of(node) {
+    } else if let Some(spare) = successor_in_place(view, gid, node) {
         Notice::in_progress(format!("node {} replaces node {}", spare.0, node.0))
-    } else if choose_spare(view, gid, Some(node)).is_some() {
+    } else if fitting_spare(view, gid, Some(node)).is_some() {
         let seconds = view.down_after.saturating_sub(downtime).as_secs();
         Notice::waiting(format!("{problem}, and a spare replaces it in {seconds}s"))
     } else {
@@ -213,6 +256,8 @@ fn fault_of(view: &Overview, gid: Gid, node: NodeId) -> Fault {
     if view.emptied.contains(&node) {
         let problem = format!("node {id} has lost its data directory");
         Fault::new(problem, "restart it with the original --data")
+    } else if view.is_silent(node) {
+        Fault::new(format!("node {id} is not reached"), "check its machine and the network")
     } else {
         Fault::new(format!("node {id} is down"), "start it again")
     }
@@ -378,17 +423,16 @@ fn spreading_step(view: &Overview, gid: Gid, crowded: NodeId) -> String {
 /// being copied. A spare is named with the first such set.
 fn small_nodes(view: &Overview) -> Vec<Finding> {
     let registry = &view.registry;
-    let needs: Vec<_> = registry.sets.keys().map(|gid| (*gid, view.needed_room(*gid))).collect();
-
     let mut remarks = Vec::new();
     for &node in registry.nodes.keys() {
         if !registry.is_staying(node) {
             continue;
         }
         let is_spare = registry.is_spare(node);
-        for &(gid, needed) in &needs {
-            let Some(shortage) = view.room(node).shortage(needed) else { continue };
-            if is_spare || is_copied_to(view, gid, node) {
+        for &gid in registry.sets.keys() {
+            if (is_spare || is_copied_to(view, gid, node))
+                && let Some(shortage) = view.shortage(node, gid)
+            {
                 let id = node.0;
                 let role = if is_spare { ", a spare," } else { "" };
                 let remedy = shortage.resource.remedy();

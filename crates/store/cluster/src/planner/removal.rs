@@ -25,10 +25,8 @@ pub enum RemovalRefusal {
     /// The cluster has never had this node.
     #[error("there is no node {}: see `synod node list`", .0.0)]
     NoSuchNode(NodeId),
-    /// A group of this set has too few voters up to elect a leader.
-    #[error(
-        "{0} has no majority: start the nodes that `synod node list` names, and repeat the command"
-    )]
+    /// A group of this set has no leader, and too few of its voters answer to elect one.
+    #[error("too few nodes of {0} answer: do what `synod status` says, and repeat the command")]
     NoMajority(Gid),
     /// A group of this set has no leader, although enough of its voters are up.
     #[error(
@@ -112,7 +110,9 @@ fn plan_succession(view: &Overview, gid: Gid, node: NodeId) -> Result<Change, Re
     memberships(view, gid)?;
 
     if let Some(spare) = choose_spare(view, gid, Some(node)) {
-        check_successors(view, [spare], gid, view.needed_room(gid))?;
+        if let Some(shortage) = view.shortage(spare, gid) {
+            return Err(RemovalRefusal::SmallSuccessor { successor: spare, gid, shortage });
+        }
         return Ok(Change::Leave { node, successor: Some(spare), drain: None });
     }
 

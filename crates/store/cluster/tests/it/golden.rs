@@ -51,6 +51,7 @@ fn description() -> Description {
         disk: DiskId(9),
         join: ["h:2".into()].into(),
         replicas: Some(5),
+        cluster: Some(ClusterId(8)),
         member: Some((NODE, registry())),
         addresses: [(NODE, "h:3".into())].into(),
         caller: Some("h:4".into()),
@@ -98,6 +99,7 @@ fn overview() -> Overview {
         registry: registry(),
         contacts: [(NodeId(1), Contact::Up(time)), (NODE, Contact::Down(time))].into(),
         emptied: [NODE].into(),
+        stopped: [NodeId(1)].into(),
         groups: [(GroupId::Locks, group)].into(),
         shards: Some(shards),
         down_after: time,
@@ -179,6 +181,8 @@ fn messages_match_golden_bytes() {
             Request::CancelRemoval(NODE),
             Request::Unreached,
             Request::Restoring { is_running: true },
+            Request::Reach([NODE].into()),
+            Request::Padded("ab".into()),
         ],
         variants!(Request:
             "describe" => Request::Describe(..),
@@ -190,6 +194,8 @@ fn messages_match_golden_bytes() {
             "cancel removal" => Request::CancelRemoval(..),
             "unreached" => Request::Unreached,
             "restoring" => Request::Restoring { .. },
+            "reach" => Request::Reach(..),
+            "padded" => Request::Padded(..),
         ),
     );
 
@@ -206,6 +212,7 @@ fn messages_match_golden_bytes() {
             Reply::Remarks(vec!["a".into()]),
             Reply::Unreached(GroupId::of_set(FIRST_SET).collect()),
             Reply::Noted,
+            Reply::Reached([NODE].into()),
         ],
         variants!(Reply:
             "reply description" => Reply::Description(..),
@@ -218,6 +225,7 @@ fn messages_match_golden_bytes() {
             "reply remarks" => Reply::Remarks(..),
             "reply unreached" => Reply::Unreached(..),
             "reply noted" => Reply::Noted,
+            "reply reached" => Reply::Reached(..),
         ),
     );
 
@@ -267,20 +275,22 @@ fn add_parts_of_replies(golden: &mut Golden) {
         &[
             MemberState::Up,
             MemberState::Behind,
-            MemberState::Unreachable,
+            MemberState::NotReached,
             MemberState::Refused,
             MemberState::DiskHangs,
             MemberState::CutOff,
             MemberState::NoMember,
+            MemberState::Down,
         ],
         variants!(MemberState:
             "up" => MemberState::Up,
             "behind" => MemberState::Behind,
-            "unreachable" => MemberState::Unreachable,
+            "not reached" => MemberState::NotReached,
             "refused" => MemberState::Refused,
             "disk hangs" => MemberState::DiskHangs,
             "cut off" => MemberState::CutOff,
             "no member" => MemberState::NoMember,
+            "down" => MemberState::Down,
         ),
     );
 }

@@ -1,8 +1,9 @@
 //! The verdicts on a group and on a sharded store.
 
 use cluster::{
-    health::{self, GroupStatus, Report, ShardCounts, check_stop},
+    health::{self, GroupStatus, NoReply, Report, ShardCounts, check_stop},
     registry::{GroupId, Registry},
+    tolerance::Links,
 };
 use paxos::{Member, Membership, PeerHealth};
 use paxosrsm::{
@@ -15,9 +16,9 @@ use protocol::{DiskId, Gid, NodeId};
 /// Builds a group with one letter for each member. Node 1 is the leader, unless it is down, and
 /// remembers all others as caught up.
 ///
-/// `u` is up, `d` is down, `?` answers only the leader, and `c` is cut off from the leader. `h` has
-/// a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a learner,
-/// and `b` is far behind.
+/// `u` is up, `d` is down, `s` is silent, `?` answers only the leader, and `c` is cut off from the
+/// leader. `h` has a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a
+/// learner, and `b` is far behind.
 fn group(gid: u32, letters: &str) -> GroupStatus {
     let members: Vec<_> = (1..).map(NodeId).zip(letters.chars()).collect();
     let member = |node: NodeId| Member::new(DiskId(node.0.into()), format!("host:{}", node.0));
@@ -31,7 +32,7 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
 
     let peers = members[1..].iter().map(|&(node, letter)| {
         let last_contact = Some(std::time::Duration::ZERO);
-        let lag = (letter != 'd').then_some(if letter == 'b' { 1000 } else { 0 });
+        let lag = (!"ds".contains(letter)).then_some(if letter == 'b' { 1000 } else { 0 });
         PeerHealth { node, last_contact, lag, ..PeerHealth::default() }
     });
     let nodes = members.iter().map(|&(node, letter)| {
@@ -49,10 +50,11 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
             consensus.role = Role::Leader;
             consensus.peers = peers.clone().collect();
         }
-        (node, if "d?".contains(letter) { Err("refused".to_owned()) } else { Ok(status) })
+        let no_reply = NoReply { cause: "no reply".to_owned(), is_port_closed: letter != 's' };
+        (node, if "ds?".contains(letter) { Err(no_reply) } else { Ok(status) })
     });
-    let can_read = !letters.starts_with('d');
-    GroupStatus { gid: Gid(gid), nodes: nodes.collect(), addrs: [].into(), can_read }
+    let can_read = !letters.starts_with(['d', 's']);
+    GroupStatus { gid: Gid(gid), can_read, ..GroupStatus::of_replies(nodes.collect()) }
 }
 
 #[test]
@@ -78,13 +80,15 @@ fn group_is_judged_against_all_voters() {
         ("fuu", "alarm: node 1 is out of space", ""),
         ("uuf", "alarm: node 3 is out of space", ""),
         ("uux", "alarm: nodes 1 and 3 have different states", ""),
-        ("u??", "degraded: node 1 leads, 1 of 3", "one more failure stops it"),
+        ("u??", "degraded: node 1 leads, 1 of 3", "node 3 is not reached"),
+        ("sss", "not serving: no leader that answers", "node 3 is not reached"),
+        ("sdu", "not serving: no leader that answers", "node 1 is not reached"),
         ("uuw", "degraded", "node 3 has lost its disk, and cannot vote again"),
         ("udw", "not serving: no majority", "cannot vote again"),
         ("uudl", "degraded: node 1 leads, 2 of 3", "node 4 is a learner"),
         ("uddll", "not serving: no majority", "node 5 is a learner"),
         ("udd", "not serving: no majority", "1 of 3 nodes up"),
-        ("duu", "not serving: no leader", "2 of 3 nodes up"),
+        ("duu", "not serving: no leader", "node 1 is not reached"),
     ] {
         let sentence = group(0, letters).health().to_string();
         assert!(sentence.starts_with(start) && sentence.ends_with(end), "{letters}: {sentence}");
@@ -114,10 +118,12 @@ fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority()
         let report = Report { groups, ..Report::unreachable("") };
         check_stop(&Registry::default(), &report, NodeId(2)).is_ok()
     };
-    for letters in ["uuu", "fff", "udu", "ulud", "uuuud", "uuubu"] {
+    for letters in ["uuu", "fff", "uff", "ufu", "udu", "ulud", "uuuud", "uuubu"] {
         assert!(is_safe(group(0, letters)), "{letters}");
     }
-    for letters in ["uu", "uud", "uu?", "uub", "uuc", "uuh", "uuw", "uudl", "uuudb", "duuuu"] {
+    for letters in
+        ["uu", "uuf", "uud", "uus", "uu?", "uub", "uuc", "uuh", "uuw", "uudl", "uuudb", "duuuu"]
+    {
         assert!(!is_safe(group(0, letters)), "{letters}");
     }
     // The leader still remembers node 3 as caught up.
@@ -128,6 +134,24 @@ fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority()
     leader.applied.0 = 1000;
     assert!(!is_safe(returned));
     assert!(check_stop(&Registry::default(), &Report::unreachable(""), NodeId(2)).is_err());
+}
+
+#[test]
+fn only_voters_that_reach_each_other_count_toward_what_a_group_survives() {
+    for (letters, cuts, margin) in [
+        ("uuu", &[][..], "1 more can fail"),
+        ("uuu", &[(2, 3)], "one more failure stops it"),
+        ("uuuuu", &[(2, 3)], "1 more can fail"),
+        ("uuuuu", &[(2, 3), (2, 4), (5, 2)], "1 more can fail"),
+        ("uuuuu", &[(2, 3), (4, 5)], "one more failure stops it"),
+    ] {
+        let ids = 1..=letters.len() as u16;
+        let reached = |from| ids.clone().filter(move |to| !cuts.contains(&(from, *to))).map(NodeId);
+        let links =
+            Links(ids.clone().map(|from| (NodeId(from), reached(from).collect())).collect());
+        let sentence = GroupStatus { links: Some(links), ..group(0, letters) }.health().to_string();
+        assert!(sentence.ends_with(margin), "{letters} {cuts:?}: {sentence}");
+    }
 }
 
 #[test]

@@ -161,6 +161,7 @@ impl Model {
             registry: self.registry.clone(),
             contacts,
             emptied: self.down.iter().copied().filter(is_emptied).collect(),
+            stopped: self.down.iter().copied().filter(|node| !is_emptied(node)).collect(),
             groups,
             shards,
             down_after: DOWN_AFTER,

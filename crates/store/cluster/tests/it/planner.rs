@@ -91,7 +91,7 @@ fn new_set_waits_for_its_node_until_there_is_another() {
     model.down.insert(spares[2]);
     model.settle();
     assert!(model.registry.dropped.is_empty() && model.shards.joined.len() == 1);
-    assert_finding(&mut model, Severity::Remark, "the new group 2 waits for node 6");
+    assert_finding(&mut model, Severity::Remark, "the new group 2 waits, because node 6 is down");
     model.join("");
     model.settle();
     assert_eq!(model.voters(GroupId::Shards(Gid(3))), [4, 5, 7]);

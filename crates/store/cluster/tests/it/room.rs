@@ -75,16 +75,31 @@ fn repair_prefers_a_spare_that_fits_to_one_in_the_right_zone() {
 }
 
 #[test]
-fn repair_takes_the_only_spare_and_says_that_it_is_too_small() {
-    let mut model = filled("----", 800);
-    model.rooms.insert(NodeId(4), SMALL);
-    model.down.insert(NodeId(3));
-    while model.registry.is_spare(NodeId(4)) {
-        model.run(crate::model::ROUND);
+fn repair_takes_no_spare_that_would_be_full_and_says_what_it_lacks() {
+    // The second spare lacks only a tenth, which a set that is full anyway would overlook.
+    for room in [SMALL, Room { memory_bytes: 730, ..Room::UNLIMITED }] {
+        let mut model = filled("----", 800);
+        model.rooms.insert(NodeId(4), room);
+        model.down.insert(NodeId(3));
+        model.settle();
+        assert_eq!(model.voters(GROUP_1), [1, 2, 3]);
+        let texts = texts(&mut model);
+        assert!(texts.contains("node 4, a spare, is too small for group 1"), "{texts}");
+        assert!(texts.contains("add a node to replace it"), "{texts}");
+
+        model.rooms.remove(&NodeId(4));
+        model.settle();
+        assert_eq!(model.voters(GROUP_1), [1, 2, 4]);
     }
-    assert!(texts(&mut model).contains("node 4 is too small for group 1"));
+}
+
+#[test]
+fn machine_that_returns_empty_and_too_small_does_not_take_its_place_back() {
+    let mut model = filled("---", 800);
+    let successor = model.wipe(NodeId(3));
+    model.rooms.insert(successor, SMALL);
     model.settle();
-    assert_eq!(model.voters(GROUP_1), [1, 2, 4]);
+    assert!(model.registry.is_spare(successor));
 }
 
 #[test]

@@ -15,12 +15,12 @@ use cluster::{
     health::{Report, StopObstacle, check_stop},
     overview::Overview,
     planner::{Severity, findings, plan},
-    registry::GroupId,
+    registry::{FIRST_SET, GroupId},
     storage::Storage,
 };
 use futures_util::future::BoxFuture;
-use net::{Addr, Connection, FaultInjector, Listener, MemoryNetwork, Network};
-use protocol::{NodeId, Rng};
+use net::{Addr, Connection, FaultInjector, Freshness, Listener, MemoryNetwork, Network};
+use protocol::{Gid, NodeId, Rng};
 use tokio::time::{Instant, sleep, timeout};
 use wal::{Disk, NodeStorage, OpenError, SimDisk, storage::SnapshotExecutor};
 
@@ -106,6 +106,14 @@ impl Network for Machine {
             Ok(connection)
         })
     }
+
+    fn resolve<'a>(
+        &'a self,
+        name: &'a Addr,
+        freshness: Freshness,
+    ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
+        self.network.resolve(name, freshness)
+    }
 }
 
 impl Listener for Bound {
@@ -137,6 +145,10 @@ pub struct Simulation {
 
 pub fn addr(machine: u16) -> Addr {
     format!("db{machine}:7001").into()
+}
+
+fn machine_at(addr: &str) -> u16 {
+    addr.strip_circumfix("db", ":7001").unwrap().parse().unwrap()
 }
 
 impl Simulation {
@@ -249,7 +261,7 @@ impl Simulation {
         self.inspect().await.summary()
     }
 
-    async fn inspect(&self) -> Report {
+    pub async fn inspect(&self) -> Report {
         let time_limit = Duration::from_secs(3);
         cluster::inspect::cluster(&self.network("admin"), &self.addrs(), None, time_limit).await
     }
@@ -260,6 +272,27 @@ impl Simulation {
         let mut nodes = admin.registry().nodes.iter();
         let (node, _) = nodes.rfind(|(_, entry)| entry.address == addr(machine).as_str()).unwrap();
         check_stop(admin.registry(), &self.inspect().await, *node)
+    }
+
+    /// Cuts the links between two hosts, in both directions.
+    pub fn cut(&self, one: &str, other: &str) {
+        self.faults.cut(one, other);
+        self.faults.cut(other, one);
+    }
+
+    /// Returns the machines of the first set, of which the first leads its shards.
+    pub async fn by_role(&self) -> Vec<u16> {
+        let view = self.admin().await.overview().await;
+        let leader = view.leader(GroupId::Shards(FIRST_SET)).unwrap().node;
+        let mut nodes: Vec<_> = view.registry.nodes_of(FIRST_SET).collect();
+        nodes.sort_by_key(|node| *node != leader);
+        nodes.iter().map(|node| machine_at(&view.registry.nodes[node].address)).collect()
+    }
+
+    /// Returns the machines of the set `gid`.
+    pub async fn machines_of(&self, gid: Gid) -> Vec<u16> {
+        let registry = self.admin().await.overview().await.registry;
+        registry.nodes_of(gid).map(|node| machine_at(&registry.nodes[&node].address)).collect()
     }
 
     /// Returns the id of the node that runs on a machine.

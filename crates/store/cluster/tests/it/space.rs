@@ -11,7 +11,7 @@ use std::{
 use cluster::{
     Client, Config, KeyRange, Node,
     backup::Put,
-    probe::{Hosted, Probe, client_obstacle},
+    probe::{Hosted, Prober, client_obstacle},
     room::Room,
 };
 use futures_util::future::join_all;
@@ -123,7 +123,10 @@ async fn full_store_is_ready_and_is_restarted_with_more_room() {
         sleep(Duration::from_secs(2)).await;
         assert!(simulation.status().await.starts_with("alarm"));
         let network = simulation.network("admin");
-        let probe = Probe::ask(&network, &addr(machine), &Hosted::ByRegistry).await.unwrap();
+        let probe = Prober::new(Arc::clone(&network), addr(machine), Hosted::ByRegistry)
+            .ask()
+            .await
+            .unwrap();
         assert_eq!((probe.obstacles().await, client_obstacle(&client).await), (vec![], None));
         restart_each(&mut simulation, &[machine]).await;
     }

@@ -81,3 +81,43 @@ async fn only_voter_is_never_safe_to_stop() {
     assert_matches!(simulation.check_stop(1).await, Err(StopObstacle::Never(_)));
     assert_eq!(simulation.check_stop(2).await, Ok(()), "it is a learner");
 }
+
+#[tokio::test(start_paused = true)]
+async fn leader_is_not_safe_to_stop_while_its_followers_do_not_reach_each_other() {
+    let simulation = Simulation::with(3, 1).await;
+    let [leader, one, other] = simulation.by_role().await[..] else { panic!("three nodes") };
+    let (one, other) = (format!("db{one}"), format!("db{other}"));
+
+    let cuts: [(&dyn Fn(), &str); 2] = [
+        (&|| simulation.cut(&one, &other), "do not reach each other"),
+        (&|| simulation.faults.limit_packets(&one, &other, 1400), "does not reach node"),
+    ];
+    for (cut, problem) in cuts {
+        cut();
+        let obstacle = simulation.check_stop(leader).await.unwrap_err().to_string();
+        assert!(obstacle.contains(problem), "{obstacle}");
+        let status = simulation.status().await;
+        assert!(status.starts_with("degraded: 3 of 3 nodes up, one failure stops it"), "{status}");
+        assert!(status.contains(problem), "{status}");
+
+        simulation.faults.clear();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(simulation.check_stop(leader).await, Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_that_lacks_one_large_write_does_not_count() {
+    let simulation = Simulation::with(3, 1).await;
+    let [leader, starved, other] = simulation.by_role().await[..] else { panic!("three nodes") };
+
+    // The heartbeats pass, and so does the test of the links.
+    for from in [leader, other] {
+        simulation.faults.limit_packets(&format!("db{from}"), &format!("db{starved}"), 12 << 10);
+    }
+    simulation.client().await.put("key", vec![0; 100 << 10]).await.unwrap();
+
+    assert_waits(&simulation, other).await;
+    let status = simulation.status().await;
+    assert!(status.starts_with("degraded") && status.contains("is catching up"), "{status}");
+}

@@ -48,13 +48,15 @@ function fill(parent, children) {
 // Turns the lines of `synod status -o json` into what the page shows.
 function parse(text) {
   const rows = text.trim().split('\n').map(line => JSON.parse(line));
-  const { state, summary, shards, down } = rows.pop();
+  const { state, summary, shards, down, not_reached: notReached } = rows.pop();
   const [verdict, ...findings] = summary.slice(state.length + 2).split('; ');
   const nodes = new Map(), leaders = new Map();
   for (const row of rows.toSorted((a, b) => a.node - b.node)) {
     const node = nodes.get(row.node) ?? { address: row.address, isUp: false, rows: [] };
-    const isUp = down ? !down.includes(row.node) : node.isUp || row.up;
-    nodes.set(row.node, { ...node, isUp, rows: [...node.rows, row] });
+    const isDown = down ? down.includes(row.node) : row.state === 'down';
+    const isUp = down ? !isDown && !notReached.includes(row.node) : node.isUp || row.up;
+    const absence = isDown ? 'down' : 'not reached';
+    nodes.set(row.node, { ...node, isUp, absence, rows: [...node.rows, row] });
   }
   // A leader that is cut off may not know yet of its successor, which has a higher term.
   const term = row => row.replica?.consensus.term ?? 0;
@@ -100,10 +102,10 @@ function drawNodes({ nodes, leaders }) {
       row.group ? swatch(row.group) : '', groupOf(row), note && `: ${note}`,
       leads(row) ? ' ★' : '');
   };
-  fill($('#nodes'), [...nodes].map(([id, { address, isUp, rows }]) =>
+  fill($('#nodes'), [...nodes].map(([id, { address, isUp, absence, rows }]) =>
     element('li', { class: `card node ${!isUp ? 'down' : rows.some(leads) ? 'leader' : ''}` },
       element('b', {}, id),
-      element('small', {}, address, isUp ? '' : element('strong', {}, ' down')),
+      element('small', {}, address, isUp ? '' : element('strong', {}, ` ${absence}`)),
       element('ul', {}, ...rows.flatMap(replica)), memoryOf(rows))));
 }
 
@@ -120,10 +122,13 @@ function drawShards({ owners, moving_from: movingFrom, keys }, now) {
       const text = before.gid ? `moved from group ${before.gid} to ${gid}` : `went to group ${gid}`;
       arrivals.set(text, [...arrivals.get(text) ?? [], shard]);
     }
+    // Only a group that has served a read reports its keys.
+    const isFailing = gid && !(gid in keys);
     return element('i', {
-      class: from ? 'moving' : now - places[shard].since < MOVED_MS ? 'moved' : '',
+      class: isFailing ? 'failing' : from ? 'moving' : now - places[shard].since < MOVED_MS ? 'moved' : '',
       style: `--group: ${color(gid)}; --from: ${color(from)}`,
-      title: `shard ${shard}: ${from ? `moving from group ${from} to ` : ''}group ${gid || 'none'}`,
+      title: `shard ${shard}: ${from ? `moving from group ${from} to ` : ''}group ${gid || 'none'}`
+        + (isFailing ? ', not served' : ''),
     });
   });
   for (const [text, shards] of arrivals) {
@@ -134,7 +139,8 @@ function drawShards({ owners, moving_from: movingFrom, keys }, now) {
   const group = gid => element('li', {}, swatch(gid), gid ? `group ${gid} ` : 'no group ',
     element('small', {}, plural(owners.filter(owner => owner === gid).length, 'shard'),
       gid in keys ? `, ${plural(keys[gid], 'key')}` : ''));
-  const marks = [['moving', 'moving'], ['moved', 'just moved']].flatMap(([kind, text]) => {
+  const kinds = [['failing', 'not served'], ['moving', 'moving'], ['moved', 'just moved']];
+  const marks = kinds.flatMap(([kind, text]) => {
     const marked = cells.filter(cell => cell.className === kind).length;
     return marked ? element('li', {}, swatch(0, kind), `${marked} ${text}`) : [];
   });
@@ -206,11 +212,11 @@ function addEvents(before, after) {
   // A survey that has reached no node says nothing about single ones.
   if (before.nodes.size && after.nodes.size) {
     for (const id of before.nodes.keys()) if (!after.nodes.has(id)) addEvent(`node ${id} has left`);
-    for (const [id, { isUp, rows }] of after.nodes) {
+    for (const [id, { isUp, absence, rows }] of after.nodes) {
       const old = before.nodes.get(id);
       if (!old) addEvent(`node ${id} has joined`);
       else if (isUp && !old.isUp) addEvent(`node ${id} is back`, 'good');
-      else if (!isUp && old.isUp) addEvent(`node ${id} is down`, 'bad');
+      else if (!isUp && old.isUp) addEvent(`node ${id} is ${absence}`, 'bad');
       const isNew = row => row.group && old?.rows.every(other => other.group !== row.group);
       for (const row of rows.filter(isNew)) addEvent(`node ${id} has joined ${groupOf(row)}`);
     }
@@ -231,9 +237,11 @@ function show(survey) {
   const now = performance.now();
   drawVerdict(survey);
   drawNodes(survey);
-  if (survey.shards?.owners.length) {
+  // While no shardmaster answers, the shards are where they last were.
+  const owners = survey.shards?.owners.length ? survey.shards.owners : places.map(it => it.gid);
+  if (survey.shards && owners.length) {
     $('#sharding').hidden = false;
-    drawShards(survey.shards, now);
+    drawShards({ ...survey.shards, owners }, now);
   }
   addEvents(previous, survey);
   survey.leaders.forEach((id, group) => lastLeaders.set(group, id));

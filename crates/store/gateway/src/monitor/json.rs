@@ -1,6 +1,6 @@
 //! The status of a store as JSON Lines, for `/v1/status` and `synod status -o json`.
 
-use cluster::health::{HealthLevel, IdleNode, MemberState, Report, ShardView};
+use cluster::health::{HealthLevel, IdleNode, MemberState, NoReply, Report, ShardView};
 use net::Addr;
 use protocol::NodeId;
 use serde::Serialize;
@@ -44,6 +44,10 @@ pub fn report(report: &Report) -> String {
     }
     if let Some(down) = &report.down {
         details["down"] = json!(down);
+        details["not_reached"] = json!(report.not_reached);
+    }
+    if let Some(cluster) = report.cluster {
+        details["cluster"] = json!(cluster.to_string());
     }
     if let Some(tolerance) = &report.tolerance {
         details["tolerance"] = json!(tolerance);
@@ -52,10 +56,10 @@ pub fn report(report: &Report) -> String {
 }
 
 /// Returns the object for the status of the node at `addr`, or for the reason why there is none.
-pub fn reply(node: NodeId, addr: &str, status: &Result<impl Serialize, String>) -> Value {
+pub fn reply(node: NodeId, addr: &str, status: &Result<impl Serialize, NoReply>) -> Value {
     let mut row = match status {
         Ok(status) => json!(status),
-        Err(error) => json!({"error": error}),
+        Err(error) => json!({"error": error.cause}),
     };
     row["node"] = json!(node.0);
     row["address"] = json!(addr);

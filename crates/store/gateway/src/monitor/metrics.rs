@@ -1,7 +1,7 @@
 //! The metrics of a node. Where etcd has the same figure, the name is etcd's.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::{Mutex, PoisonError},
     time::Duration,
@@ -9,11 +9,12 @@ use std::{
 
 use cluster::{
     health::{GroupStatus, is_leader},
-    probe::{CALL_TIMEOUT, Probe, Replica},
+    probe::{Probe, Replica},
     registry::Registry,
-    tolerance::{Voter, tolerance},
+    tolerance::{Links, Voter, tolerance},
 };
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
+use net::limits::FIRST_CALL_TIMEOUT;
 use paxosrsm::{Codec, memory::MemoryUse, message::NodeStatus, wal};
 use protocol::{Histogram, NodeId};
 use shardkv::{GroupStats, Query, QueryResult};
@@ -44,7 +45,7 @@ pub(super) async fn add_node(
         )
     };
     let stats = join_all(node.replicas.iter().map(ask));
-    let (stats, measured) = join(stats, measure_peers(node)).await;
+    let (stats, measured, links) = join3(stats, measure_peers(node), test_links(node)).await;
 
     for (replica, (stats, oldest)) in node.replicas.iter().zip(stats) {
         let labels = &[("group", replica.group.as_str())];
@@ -55,7 +56,12 @@ pub(super) async fn add_node(
         samples.gauge("synod_server_has_leader", help, labels, has_leader.into());
         if let Some(status) = &replica.status {
             add_replica(samples, labels, status);
-            add_voters_up(samples, &replica.group, status, node.registry.as_ref());
+            add_voters_up(
+                samples,
+                &replica.group,
+                status,
+                node.registry.as_ref().zip(links.as_ref()),
+            );
         }
         if let Some(QueryResult::Stats(stats)) = stats {
             add_shards(samples, &replica.group, stats);
@@ -100,24 +106,21 @@ fn add_voters_up(
     samples: &mut Samples,
     group: &str,
     status: &NodeStatus,
-    registry: Option<&Registry>,
+    cluster: Option<(&Registry, &Links)>,
 ) {
     if !is_leader(status) {
         return;
     }
     let Some(membership) = &status.replica.consensus.membership else { return };
 
-    let seen = GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))]);
-    let voters: Vec<_> = membership
-        .voters
-        .keys()
-        .map(|&node| Voter { node, is_up: seen.is_working(node) })
-        .collect();
-    let up = voters.iter().filter(|voter| voter.is_up).count();
+    let up = working_voters(status);
     let help = "Voters that work, as far as this leader knows, including itself.";
-    samples.gauge("synod_server_voters_up", help, &[("group", group)], up as f64);
+    samples.gauge("synod_server_voters_up", help, &[("group", group)], up.len() as f64);
 
-    let Some(registry) = registry else { return };
+    let Some((registry, links)) = cluster else { return };
+    let connected = links.connected(up);
+    let voters = membership.voters.keys();
+    let voters = voters.map(|&node| Voter { node, is_up: connected.contains(&node) }).collect();
     let tolerated = tolerance(registry, [voters]);
     for (domain, count, wanted) in [
         ("node", tolerated.nodes, tolerated.wanted_nodes),
@@ -129,6 +132,21 @@ fn add_voters_up(
         let help = "The failures that --replicas and --zone ask the group to survive.";
         samples.gauge("synod_server_tolerated_failures_wanted", help, labels, wanted as f64);
     }
+}
+
+/// Returns the voters that work, as far as the leader with this `status` knows.
+fn working_voters(status: &NodeStatus) -> Vec<NodeId> {
+    let Some(membership) = &status.replica.consensus.membership else { return Vec::new() };
+    let seen = GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))]);
+    membership.voters.keys().copied().filter(|node| seen.is_working(*node)).collect()
+}
+
+/// Returns which of the working voters reach each other, in the groups that the node leads.
+async fn test_links(node: &Probe) -> Option<Links> {
+    let statuses = node.replicas.iter().filter_map(|replica| replica.status.as_ref());
+    let voters: BTreeSet<_> =
+        statuses.filter(|status| is_leader(status)).flat_map(working_voters).collect();
+    node.links(&voters).await
 }
 
 fn add_memory(samples: &mut Samples, memory: MemoryUse) {
@@ -174,7 +192,7 @@ async fn measure(replica: &Replica, peer: NodeId) -> (NodeId, Option<Duration>) 
         replica.connections.members(peer).await.ok()?;
         Some(start.elapsed())
     };
-    (peer, timeout(CALL_TIMEOUT, calls).await.ok().flatten())
+    (peer, timeout(FIRST_CALL_TIMEOUT, calls).await.ok().flatten())
 }
 
 fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {

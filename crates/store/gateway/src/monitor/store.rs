@@ -1,7 +1,7 @@
 //! The monitor of a node, or of a gateway that has none.
 //!
-//! It is an ordinary client, also of its own node. It keeps no connection, so no answer depends on
-//! what was down before.
+//! It is an ordinary client, also of its own node. The probes and the metrics keep their connections. A
+//! status opens new ones, so that it does not depend on what was down before.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use std::{
 
 use cluster::{
     inspect,
-    probe::{Hosted, Probe},
+    probe::{Hosted, Prober},
 };
 use futures_util::future::BoxFuture;
 use net::{Addr, Network, tls::Certificates};
@@ -39,7 +39,7 @@ pub struct LocalNode {
 pub struct StoreMonitor {
     network: Arc<dyn Network>,
     addrs: Vec<Addr>,
-    node: Option<LocalNode>,
+    node: Option<(LocalNode, Prober)>,
     certificates: Option<Arc<Certificates>>,
     started_at: SystemTime,
     /// One measurement for each scrape and present peer.
@@ -50,7 +50,8 @@ impl StoreMonitor {
     /// Returns the monitor of a process that runs `node`.
     pub fn of_node(network: Arc<dyn Network>, node: LocalNode) -> Self {
         let addrs = vec![node.addr.clone()];
-        Self { node: Some(node), ..Self::of_gateway(network, addrs) }
+        let prober = Prober::new(Arc::clone(&network), node.addr.clone(), node.hosted.clone());
+        Self { node: Some((node, prober)), ..Self::of_gateway(network, addrs) }
     }
 
     /// Returns the monitor of a process that runs no node, and reaches its cluster at `addrs`.
@@ -70,18 +71,14 @@ impl StoreMonitor {
     pub fn with_certificates(self, certificates: Option<Arc<Certificates>>) -> Self {
         Self { certificates, ..self }
     }
-
-    async fn probe(&self, node: &LocalNode) -> Result<Probe, String> {
-        Probe::ask(&self.network, &node.addr, &node.hosted).await
-    }
 }
 
 impl Monitor for StoreMonitor {
     fn health(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             // Without a node the process has no log, and its answer shows that it runs.
-            let Some(node) = &self.node else { return Vec::new() };
-            match self.probe(node).await {
+            let Some((_, prober)) = &self.node else { return Vec::new() };
+            match prober.ask().await {
                 Ok(probe) => probe.faults(),
                 Err(cause) => vec![cause],
             }
@@ -91,8 +88,8 @@ impl Monitor for StoreMonitor {
     fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             // Without a node, only the gateway's own client decides.
-            let Some(node) = &self.node else { return Vec::new() };
-            match self.probe(node).await {
+            let Some((_, prober)) = &self.node else { return Vec::new() };
+            match prober.ask().await {
                 Ok(probe) => probe.obstacles().await,
                 Err(cause) => vec![cause],
             }
@@ -102,9 +99,9 @@ impl Monitor for StoreMonitor {
     fn metrics(&self) -> BoxFuture<'_, Samples> {
         Box::pin(async {
             let mut samples = process::samples(self.started_at, self.certificates.as_deref());
-            if let Some(node) = &self.node {
+            if let Some((node, prober)) = &self.node {
                 metrics::add_space(&mut samples, &node.data, node.quota_bytes);
-                let probe = self.probe(node).await.unwrap_or_default();
+                let probe = prober.ask().await.unwrap_or_default();
                 metrics::add_node(&mut samples, &probe, &self.round_trips).await;
             }
             samples

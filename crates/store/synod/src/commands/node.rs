@@ -9,13 +9,13 @@ use clap::{Args, Subcommand};
 use cluster::{
     Admin, AdminError,
     health::{StopObstacle, check_stop},
-    inspect::{PROBE_TIMEOUT, group_overview},
+    inspect::group_overview,
     overview::Overview,
     planner::{Finding, RemovalRefusal, Severity, findings},
     registry::{FIRST_SET, GroupId, Phase},
 };
 use futures_util::future::join_all;
-use net::{Addr, HostPort, Identity};
+use net::{Addr, HostPort, Identity, limits::FIRST_CALL_TIMEOUT};
 use protocol::{Gid, NodeId};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -226,7 +226,7 @@ fn state(view: &Overview, node: NodeId) -> &'static str {
         return "leaving";
     }
     if !view.is_up(node) {
-        return "down";
+        return if view.is_silent(node) { "not-reached" } else { "down" };
     }
     let Some(gid) = view.registry.set_of(node) else { return "spare" };
 
@@ -248,7 +248,8 @@ async fn count_keys(view: &Overview) -> BTreeMap<Gid, u64> {
         let leader = view.leader(GroupId::Shards(gid))?.node;
         let addr = Addr::from(view.registry.nodes.get(&leader)?.address.as_str());
         let overview =
-            group_overview(store.group_at(gid, [(leader, addr)].into()), PROBE_TIMEOUT).await?;
+            group_overview(store.group_at(gid, [(leader, addr)].into()), 2 * FIRST_CALL_TIMEOUT)
+                .await?;
         Some((gid, overview.serving.iter().map(|(_, keys)| keys).sum()))
     };
     join_all(view.registry.sets.keys().map(count)).await.into_iter().flatten().collect()
@@ -469,19 +470,19 @@ Examples:
   synod node list
   synod node list --addr db1:7001 -o json
 
-A node is up, down, a spare without replicas, a learner that does not vote yet, or leaving. * marks
-the leader of a group. VERSION and WIRE are the release and the wire versions that it last reported.
-The lines below the table name the step in progress, or why none is possible.";
+A node is up, down, not-reached, a spare without replicas, a learner that does not vote yet, or
+leaving. * marks the leader of a group. VERSION and WIRE are the release and the wire versions that
+it last reported. The lines below the table name the step in progress, or why none is possible.";
 
 const SAFE_TO_STOP_HELP: &str = "\
 Examples:
   synod node safe-to-stop db2:7001 && ssh db2 systemctl restart synod
   synod node safe-to-stop 2 --wait 0s
 
-A node is safe to stop if each group in which it votes has a majority of other voters that are up
-and have caught up. The verdict of `synod status` does not matter, so this also works in a full
-store. The command stops nothing and reserves nothing: stop one node at a time. A node that is
-stopping counts as up, so wait until its process has exited.
+A node is safe to stop if each group in which it votes has a majority of other voters that have
+all that was committed, have room, and reach each other. In a group that refuses writes anyway, they
+need no room. The command stops nothing and reserves nothing: stop one node at a time. A node that
+is stopping counts as up, so wait until its process has exited.
 
 Exit codes: 0 safe, 1 not safe when --wait has passed, 3 no such node, 4 never safe because the node
 is the only voter, 6 no node answers.";

@@ -5,20 +5,21 @@ use std::{
     time::Duration,
 };
 
-use ::gateway::monitor::LocalNode;
+use ::gateway::{Store, monitor::LocalNode};
 use clap::{Args, builder::FalseyValueParser};
 use cluster::{
     Client, Config, DEFAULT_ADDR, Node, NodeError,
-    probe::{Hosted, Probe},
+    probe::{Hosted, Prober},
 };
 use net::{Addr, HostPort};
 use paxosrsm::memory::MemoryLimit;
+use protocol::ClusterId;
 use wal::OpenError;
 
 use crate::{
     data_dir,
     error::{CliError, Exit},
-    flags::{Format, parse_duration, parse_size},
+    flags::{Format, parse_cluster, parse_duration, parse_size},
     gateway::{GatewayFlags, local_addr},
     loading::LoadGuard,
     memory::MemoryFlag,
@@ -38,11 +39,14 @@ pub(crate) struct StartFlags {
     /// Join the cluster of these nodes or, if all of them are new and this is one, found it.
     #[arg(long, env = "SYNOD_JOIN", value_name = "ADDR,...", value_delimiter = ',')]
     join: Vec<HostPort>,
+    /// Never found a cluster, and join only this one. Add this once `synod status` has printed the id.
+    #[arg(long, env = "SYNOD_CLUSTER", value_name = "ID", value_parser = parse_cluster)]
+    cluster: Option<ClusterId>,
     /// Keep the node's data in this directory, which is created if it is missing.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR", default_value = "./synod-data")]
     data: PathBuf,
-    /// Advertise this address to the others [default: --listen or, if that is 0.0.0.0, the node's own
-    /// one in --join].
+    /// Advertise this address to the others [default: --listen or, if that is 0.0.0.0 or [::], the
+    /// node's own one in --join].
     #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
     advertise: Option<HostPort>,
     /// Run alone, and admit no other nodes. Without this or --join, the node must be on loopback.
@@ -82,6 +86,7 @@ impl StartFlags {
             listen: self.listen.0.clone(),
             advertise: self.advertise.clone().map(|addr| addr.0),
             join: self.join.iter().map(|addr| addr.0.clone()).collect(),
+            cluster: self.cluster,
             is_single_node: self.single_node,
             zone: self.zone.clone().unwrap_or_default(),
             replicas: self.replicas,
@@ -124,7 +129,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
         data: flags.data.clone(),
         quota_bytes: flags.quota,
     });
-    let gateway = ports.start(Some(addr.as_str()), monitor)?;
+    let gateway = ports.start(Some(Store::new(security::network(), addr.as_str())), monitor)?;
     signals.announce(node.addr(), format)?;
 
     let ready = report_ready(addr, &remarks);
@@ -148,14 +153,15 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
 async fn report_ready(addr: Addr, remarks: &[String]) -> ! {
     let read =
         async || Client::connect_over(security::network(), addr.as_str()).await?.get("").await;
+    let prober = Prober::new(security::network(), addr.clone(), Hosted::ByRegistry);
     let is_ready = async || {
-        let probe = Probe::ask(&security::network(), &addr, &Hosted::ByRegistry).await;
-        let Ok(probe) = probe else { return false };
+        let Ok(probe) = prober.ask().await else { return false };
         probe.obstacles().await.is_empty()
     };
     while read().await.is_err() || !is_ready().await {
         tokio::time::sleep(READY_INTERVAL).await;
     }
+    drop(prober);
 
     let flag =
         if addr.as_str() == DEFAULT_ADDR { String::new() } else { format!(" --addr {addr}") };
@@ -221,7 +227,8 @@ Examples:
 
 A node that other machines can reach needs --certs (see `synod cert`), or --insecure.
 
-The same line is right for the first start, for every restart, and after the loss of the disk.
+The same line is right for the first start, for every restart, and after the loss of the disk. Once
+the store serves, add --cluster to it, so that nodes with empty disks can never found a second one.
 
 Each node also serves Redis on port 6379 and HTTP on port 8080 of the host in --listen. Both move with
 its port: a node on 7002 has 6380 and 8081.

@@ -70,6 +70,9 @@ Examples:
 Exits with 0 if the store is healthy or degraded, and with 1 if it is not serving or raises an
 alarm. With the address of a lock service, it shows that service.
 
+A node is `down` if its machine says that nothing listens at its address, and no replica is in
+contact with it. A node that gives no answer at all is `not-reached`: it may well be working.
+
 BEHIND is the number of slots that a member lacks, and CONTACT the time since its last reply, both
 as the leader sees them.
 

@@ -51,7 +51,8 @@ fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
             let text = assert_fits(&store.run("status -o table"));
             let addr = store.addr(NodeId(id)).as_str();
             let row = text.lines().find(|line| line.ends_with(addr)).expect(&text);
-            assert!(row.contains(" unreachable "), "{text}");
+            // For a moment, the others still report to be in contact with the node.
+            assert!(row.contains(" down ") || row.contains(" not-reached "), "{text}");
             let cause = format!("\nno reply from node {id} at {addr}: ");
             assert_eq!(text.matches(&cause).count(), 1, "{text}");
         }
@@ -102,7 +103,7 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
     }
     let output = store.run("status");
     assert_not_serving(&output, "not serving: the shardmaster has no majority");
-    for row in ["\nshardmaster\t1\t-\tunreachable", "\nshardmaster\t3\t", "\n2\t13\t"] {
+    for row in ["\nshardmaster\t1\t-\tdown", "\nshardmaster\t3\t", "\n2\t13\t"] {
         assert!(stdout(&output).contains(row), "{}", stdout(&output));
     }
 }

@@ -47,6 +47,13 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     let explain = |error| flags.directory.explain(error);
     let node = flags.directory.load(StoppedNode::open)?;
+    if let Some(given) = client.cluster().filter(|given| *given != node.cluster()) {
+        return Err(CliError::usage(format!(
+            "this data directory belongs to cluster {}, not to {given}: correct --data or --cluster",
+            node.cluster()
+        )));
+    }
+
     let id = node.id().0;
     for ReplicaSummary { group, progress, membership } in node.replicas() {
         let object = json!({

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io};
 
 use bytesize::ByteSize;
 use cluster::{
-    health::{GroupStatus, HealthLevel, IdleNode, MemberState, Report, describe_overhead},
+    health::{GroupStatus, HealthLevel, IdleNode, MemberState, NoReply, Report, describe_overhead},
     registry::GroupId,
 };
 use paxosrsm::{consensus::Status, memory::MemoryUse, message::NodeStatus};
@@ -77,6 +77,9 @@ pub(super) fn print(
 
     for (node, memory) in report.memory() {
         output::print_line(describe_memory(node, memory))?;
+    }
+    if let Some(cluster) = report.cluster {
+        output::print_line(format!("cluster id: {cluster}"))?;
     }
     for ((NodeId(id), addr), error) in &errors {
         let text = format!("no reply from node {id} at {addr}: {error}");
@@ -165,7 +168,11 @@ impl Table {
             let viewservice::ServerStatus { server, since_last_ping, .. } = entry;
             self.note_error(*node, &server.addr, reply.as_ref().err());
             let (state, verbose) = match reply {
-                Err(_) => (row![MemberState::Unreachable.name(), "-", "-", "-"], Vec::new()),
+                Err(error) => {
+                    let is_down = error.is_port_closed;
+                    let state = if is_down { MemberState::Down } else { MemberState::NotReached };
+                    (row![state.name(), "-", "-", "-"], Vec::new())
+                }
                 Ok(pbservice::NodeStatus { server, log, .. }) => {
                     let role = match server.role {
                         pbservice::ServerRole::PairedPrimary => "paired".to_owned(),
@@ -187,9 +194,9 @@ impl Table {
     }
 
     /// Keeps the reason for a missing reply, for the lines below the table.
-    fn note_error(&mut self, node: NodeId, addr: &str, error: Option<&String>) {
+    fn note_error(&mut self, node: NodeId, addr: &str, error: Option<&NoReply>) {
         if let Some(error) = error {
-            let cause = error.trim_start_matches(&format!("not connected to {addr}: "));
+            let cause = error.cause.trim_start_matches(&format!("not connected to {addr}: "));
             self.errors.entry((node, addr.to_owned())).or_insert_with(|| cause.to_owned());
         }
     }

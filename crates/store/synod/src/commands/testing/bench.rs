@@ -107,7 +107,7 @@ async fn find_running(flags: &BenchFlags) -> Result<Option<StoreAddr>, CliError>
         return Ok(None);
     }
     let need = if flags.workload == WorkloadKind::Lock { Need::Locks } else { Need::Keys };
-    let client = ClientFlags { addr: flags.addr.clone(), timeout: REQUEST_TIMEOUT };
+    let client = ClientFlags { addr: flags.addr.clone(), cluster: None, timeout: REQUEST_TIMEOUT };
     let store_addr = StoreAddr::find(&client, need).await?;
     if flags.workload.is_transactional() {
         store_addr.client(REQUEST_TIMEOUT)?.require(Feature::Transactions).await?;

@@ -1,0 +1,155 @@
+//! What `status` says of nodes that are down, not reached, or far away.
+
+use std::time::Duration;
+
+use cluster::{inspect, registry::FIRST_SET};
+use protocol::Gid;
+use tokio::time::sleep;
+
+use crate::simulation::{Simulation, addr};
+
+const SECOND_SET: Gid = Gid(2);
+/// The time in which the nodes notice a fault.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+#[track_caller]
+fn assert_claims_no_loss(status: &str) {
+    for claim in ["no majority", "recover", "is down"] {
+        assert!(!status.contains(claim), "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_only_the_client_does_not_reach_are_not_called_down() {
+    let simulation = Simulation::with(7, 2).await;
+    let first = simulation.machines_of(FIRST_SET).await;
+    let second = simulation.machines_of(SECOND_SET).await;
+    let both = [first.clone(), second.clone()].concat();
+
+    // In the last case, the client reaches only the spare.
+    for hidden in [&first[..1], &first[..2], &first[1..], &first, &second[1..], &second, &both] {
+        for machine in hidden {
+            simulation.cut("admin", &format!("db{machine}"));
+        }
+        let report = simulation.inspect().await;
+        let status = report.summary();
+        assert_claims_no_loss(&status);
+        assert!(status.contains("this client does not reach"), "{hidden:?}: {status}");
+        assert_eq!(report.down, Some(Vec::new()), "{hidden:?}: {status}");
+        assert_eq!(report.not_reached.len(), hidden.len(), "{hidden:?}: {status}");
+        simulation.faults.clear();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusals_behind_a_forwarded_port_show_no_stopped_node() {
+    let mut simulation = Simulation::with(3, 1).await;
+    // The client's own machine refuses the connections to the advertised addresses.
+    let network = simulation.network("laptop");
+    let forwarded = ["forwarded:7001".into()];
+    simulation.faults.set_addrs(&forwarded[0], &[addr(3)]);
+    for machine in 1..=3 {
+        simulation.faults.set_addrs_for("laptop", &addr(machine), &["laptop:7001".into()]);
+    }
+    let status = async || {
+        inspect::cluster(&network, &forwarded, None, Duration::from_secs(3)).await.summary()
+    };
+
+    let text = status().await;
+    assert!(text.starts_with("not serving: 3 of 3 nodes up, 3 not reached from here"), "{text}");
+    assert!(text.contains("group 1 has a leader, but this client does not reach"), "{text}");
+    assert_claims_no_loss(&text);
+
+    // Now the one node that answers knows of no leader, but the client still cannot tell why.
+    simulation.kill(1).await;
+    simulation.kill(2).await;
+    sleep(SETTLE_TIME).await;
+    let text = status().await;
+    assert!(text.contains("the state of the store is unknown"), "{text}");
+    assert_claims_no_loss(&text);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_nodes_are_not_reached_and_stopped_ones_are_down() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let condition = "or, if these machines are lost for good, see `synod node recover --help`";
+
+    simulation.faults.isolate("db3");
+    sleep(SETTLE_TIME).await;
+    let status = simulation.status().await;
+    assert!(status.starts_with("degraded") && status.contains("is not reached"), "{status}");
+    assert_claims_no_loss(&status);
+
+    simulation.faults.isolate("db2");
+    sleep(SETTLE_TIME).await;
+    let status = simulation.status().await;
+    assert!(status.starts_with("not serving: 1 of 3 nodes up, 2 not reached"), "{status}");
+    assert!(
+        status.contains("has no leader that answers") && status.ends_with(condition),
+        "{status}"
+    );
+    assert!(!status.contains("no majority"), "{status}");
+
+    simulation.faults.clear();
+    simulation.kill(2).await;
+    simulation.kill(3).await;
+    sleep(SETTLE_TIME).await;
+    let status = simulation.status().await;
+    assert!(status.contains("group 1 has no majority: start nodes"), "{status}");
+    assert!(status.ends_with(condition), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn recover_is_not_named_if_a_majority_answers_without_a_leader() {
+    let simulation = Simulation::with(3, 1).await;
+    simulation.faults.isolate("db1");
+    simulation.cut("db2", "db3");
+    sleep(SETTLE_TIME).await;
+
+    let status = simulation.status().await;
+    assert!(status.starts_with("not serving") && status.contains("check the network"), "{status}");
+    assert_claims_no_loss(&status);
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_says_which_keys_still_work() {
+    for (gid, sentence) in [
+        (SECOND_SET, "the keys of group 1 still work, but not those of group 2"),
+        (FIRST_SET, "the keys of group 2 still work for clients that are already running, but not"),
+    ] {
+        let mut simulation = Simulation::with(6, 2).await;
+        while simulation.inspect().await.is_changing {
+            sleep(SETTLE_TIME).await;
+        }
+        for machine in simulation.machines_of(gid).await {
+            simulation.kill(machine).await;
+        }
+
+        let report = simulation.inspect().await;
+        assert!(report.summary().contains(sentence), "{}", report.summary());
+        let served: Vec<_> = report.shards.unwrap().keys.into_keys().collect();
+        assert!(served.len() == 1 && served[0] != gid, "{served:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn distant_client_finds_the_store_healthy_within_its_timeout() {
+    let simulation = Simulation::with(3, 1).await;
+    let network = simulation.network("far");
+
+    // Without TLS, 450 ms make a first call as slow as 300 ms do with it and a distant name server.
+    for (round_trip_millis, timeout_seconds) in [(300, 5), (450, 5), (900, 20)] {
+        for machines in [&[1, 2, 3][..], &[3]] {
+            simulation.faults.clear();
+            for machine in machines {
+                let delay = Duration::from_millis(round_trip_millis / 2);
+                simulation.faults.delay("far", &format!("db{machine}"), delay);
+                simulation.faults.delay(&format!("db{machine}"), "far", delay);
+            }
+            let timeout = Duration::from_secs(timeout_seconds);
+            let status = inspect::cluster(&network, &[addr(1)], None, timeout).await.summary();
+            let healthy = "healthy: 3 of 3 nodes up, 1 more can fail";
+            assert_eq!(status, healthy, "{round_trip_millis} ms to {machines:?}");
+        }
+    }
+}
