@@ -76,6 +76,7 @@ spec:
           image: registry.example.com/synod:0.1.0
           args:
             - start
+            # If the pods have only IPv6 addresses, listen on [::] instead.
             - --listen=0.0.0.0:7001
             - --advertise=$(POD).synod.$(NAMESPACE).svc:7001
             - --join=synod-0.synod:7001,synod-1.synod:7001,synod-2.synod:7001
@@ -85,6 +86,10 @@ spec:
             # The service sends new connections to a pod for a moment after its SIGTERM.
             - --shutdown-delay=5s
           env:
+            # Once the store serves, set the id that `synod status` prints. The pods then never found
+            # another cluster, even if all of them get empty volumes.
+            # - name: SYNOD_CLUSTER
+            #   value: ""
             - name: POD
               valueFrom:
                 fieldRef:
