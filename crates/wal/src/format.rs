@@ -268,6 +268,9 @@ fn header_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
 }
 
+/// The number of the segment that [`init`](crate::init) creates.
+pub(crate) const FIRST_SEGMENT: u64 = 1;
+
 /// Returns the file name of a segment.
 pub(crate) fn segment_name(segment: u64) -> String {
     format!("wal-{segment:012}")

@@ -9,7 +9,7 @@ use std::io;
 use std::mem;
 use std::sync::Arc;
 
-use crate::format::{FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_name};
+use crate::format::{FIRST_SEGMENT, FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_name};
 use crate::production::identity::DiskIdentity;
 use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
 use crate::scan::{Recovered, Scan, ScannedSegment};
@@ -61,8 +61,11 @@ pub(crate) fn create_first_segment(
     identity: &DiskIdentity,
     config: &Config,
 ) -> io::Result<()> {
+    // An interrupted `init` may have left this segment. If it stays, creating it reports the error.
+    let _ = disk.remove(&segment_name(FIRST_SEGMENT));
+
     let FreeSegment { number, len, file } =
-        create_segment(disk, 1, config.segment_len(config.first_segment_bytes))?;
+        create_segment(disk, FIRST_SEGMENT, config.segment_len(config.first_segment_bytes))?;
     let header = SegmentHeader {
         disk: identity.disk,
         node: identity.node,

@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 use protocol::{DiskId, NodeId};
 
 use crate::disk::read_file;
-use crate::format::{MAX_COUNTER, segment_number};
+use crate::format::{FIRST_SEGMENT, MAX_COUNTER, segment_number};
 use crate::production::cluster_file::CLUSTER_FILE;
 use crate::{Disk, OpenError};
 
@@ -112,9 +112,13 @@ impl DiskIdentity {
         let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
         if !names.iter().any(|name| name == IDENTITY_FILE) {
-            // A new node must not take over files that an earlier node has left.
+            // A new node must not take over files that an earlier node has left. The first segment
+            // alone is what an interrupted `init` leaves. It never holds a record, because each
+            // start continues in a new segment.
             let is_node_file = |name: &&String| {
-                segment_number(name).is_some() || name.starts_with("snap-") || *name == CLUSTER_FILE
+                segment_number(name).is_some_and(|number| number != FIRST_SEGMENT)
+                    || name.starts_with("snap-")
+                    || *name == CLUSTER_FILE
             };
             if let Some(name) = names.iter().find(is_node_file) {
                 let reason = format!("it has the file {name} but no identity");

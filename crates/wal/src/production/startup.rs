@@ -10,7 +10,8 @@ use crate::{Config, Disk, OpenError, RealDisk, recovery};
 
 /// Initializes an empty disk for a new node. Take `id` from [`random_disk_id`](crate::random_disk_id).
 ///
-/// The identity is written last, so a crash never leaves an identity without a log.
+/// The identity is written last, so a crash never leaves an identity without a log. After a crash
+/// before that, the disk still counts as empty, and the call can be repeated.
 ///
 /// # Errors
 ///

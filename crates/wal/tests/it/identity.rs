@@ -43,14 +43,19 @@ fn empty_missing_or_partially_initialized_directory_is_rejected() {
     let second_init = init_dir(dir.path(), DISK, NODE, &Config::small());
     assert_matches!(second_init, Err(OpenError::AlreadyInitialized { .. }));
 
-    // A log without an identity, and an identity without a log.
+    // A log that has been opened without an identity, and an identity without a log.
+    drop(open_dir(dir.path(), Config::small()));
     let identity = fs::read(dir.path().join("identity")).unwrap();
     fs::remove_file(dir.path().join("identity")).unwrap();
     assert_matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. });
     let second_init = init_dir(dir.path(), DISK, NODE, &Config::small());
     assert_matches!(second_init, Err(OpenError::PartiallyInitialized { .. }));
     fs::write(dir.path().join("identity"), &identity).unwrap();
-    fs::remove_file(dir.path().join("wal-000000000001")).unwrap();
+    for entry in fs::read_dir(dir.path()).unwrap().map(Result::unwrap) {
+        if entry.file_name().to_string_lossy().starts_with("wal-") {
+            fs::remove_file(entry.path()).unwrap();
+        }
+    }
     assert_matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. });
 }
 
@@ -132,7 +137,7 @@ fn every_open_durably_increments_incarnation() {
 }
 
 #[test]
-fn interrupted_init_is_complete_or_detected() {
+fn interrupted_init_is_complete_or_can_be_repeated() {
     let disk = SimDisk::new();
     disk.start_trace();
     init(&disk, DISK, NODE, &inline_config()).unwrap();
@@ -140,19 +145,34 @@ fn interrupted_init_is_complete_or_detected() {
 
     let mut complete = 0;
     let mut empty = 0;
-    let mut partial = 0;
     trace.for_each_crash_image(0, 40, &mut protocol::Rng::new(1), |_, image| {
         match super::try_open_sim(image, inline_config()) {
             Ok(_) => complete += 1,
-            Err(OpenError::Empty { .. }) => empty += 1,
-            Err(OpenError::PartiallyInitialized { .. }) => partial += 1,
+            Err(OpenError::Empty { .. }) => {
+                empty += 1;
+                init(image, DISK, NODE, &inline_config()).unwrap();
+                super::try_open_sim(image, inline_config()).unwrap();
+            }
             Err(other) => panic!("{other}"),
         }
     });
-    assert!(
-        complete > 0 && empty > 0 && partial > 0,
-        "{complete} complete, {empty} empty, {partial} partial"
-    );
+    assert!(complete > 0 && empty > 0, "{complete} complete, {empty} empty");
+}
+
+/// `init` replaces a first segment that has no identity, so that segment must never hold a record.
+#[test]
+fn first_segment_is_never_written_after_init() {
+    let disk = SimDisk::new();
+    init(&disk, DISK, NODE, &inline_config()).unwrap();
+    let first = "wal-000000000001";
+    let initial = wal::directory::read_file(&disk, first).unwrap();
+
+    let (mut log, _) = super::try_open_sim(&disk, inline_config()).unwrap();
+    protocol::Log::append(&mut log, b"a vote");
+    protocol::Log::submit(&mut log);
+    if let Ok(now) = wal::directory::read_file(&disk, first) {
+        assert_eq!(now, initial);
+    }
 }
 
 #[test]
