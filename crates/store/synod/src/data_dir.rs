@@ -65,6 +65,11 @@ impl DataDir {
         has_no_node_files(&self.path)
     }
 
+    /// Returns whether a start has succeeded in the directory. Its last step writes the file `service`.
+    pub(crate) fn is_claimed(&self) -> bool {
+        self.path.join(SERVICE_FILE).exists()
+    }
+
     /// Returns whether the directory belongs to the node `id`. Fails if it holds no node.
     pub(crate) fn is_of_node(&self, id: NodeId, parts: &Parts) -> Result<bool, OpenError> {
         if parts.names.log.is_none() {

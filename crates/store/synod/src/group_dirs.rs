@@ -8,6 +8,7 @@
 //!
 //! A replica that has voted must never start empty again. So the file `groups` lists a group before
 //! its replica sends anything, and a subdirectory is only created for a group that the file lacks.
+//! If a start is killed between these two steps, the next one opens that subdirectory as it is.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -50,14 +51,22 @@ pub(crate) struct GroupDirs {
 }
 
 impl GroupDirs {
-    /// Checks that `root` holds no node yet. Changes nothing.
-    pub(crate) fn of_new_node(root: &DataDir, node: NodeId) -> Result<Self, CliError> {
-        let dirs = Self::read(root, node)?;
-        if !dirs.listed.is_empty() {
+    /// Checks that no first start has succeeded in `root`. Changes nothing.
+    pub(crate) fn of_new_node(
+        root: &DataDir,
+        node: NodeId,
+        groups: &BTreeSet<Gid>,
+    ) -> Result<Self, CliError> {
+        let dirs = Self::read(root, node, groups)?;
+        if dirs.listed.is_empty() {
+            return Ok(dirs);
+        }
+        if root.is_claimed() {
             let dir = root.disk.location();
             return Err(OpenError::AlreadyInitialized { dir, file: GROUPS_FILE.to_owned() }.into());
         }
-        Ok(dirs)
+        // The first start was killed just after it had listed its groups.
+        Self::of_existing_node(root, node, groups)
     }
 
     /// Locks the subdirectories in `root`, and checks that `node` may start there with `groups`.
@@ -67,7 +76,7 @@ impl GroupDirs {
         node: NodeId,
         groups: &BTreeSet<Gid>,
     ) -> Result<Self, CliError> {
-        let mut dirs = Self::read(root, node)?;
+        let mut dirs = Self::read(root, node, groups)?;
         if dirs.listed.is_empty() {
             return Err(OpenError::Empty { dir: root.disk.location() }.into());
         }
@@ -103,11 +112,12 @@ impl GroupDirs {
         Ok(dirs)
     }
 
-    /// Reads the file `groups`, and checks that `root` holds no replica that the file lacks.
-    fn read(root: &DataDir, node: NodeId) -> Result<Self, CliError> {
+    /// Reads the file `groups`, and checks that `root` holds no replica that the file lacks, except
+    /// unused ones of `groups`.
+    fn read(root: &DataDir, node: NodeId, groups: &BTreeSet<Gid>) -> Result<Self, CliError> {
         check_has_no_log(root)?;
         let listed = read_list(&root.path)?;
-        check_replicas_are_listed(&root.path, &listed)?;
+        check_replicas_are_listed(&root.path, &listed, groups)?;
         Ok(Self { node, listed, hosted: BTreeMap::new(), removed: BTreeSet::new() })
     }
 
@@ -125,7 +135,9 @@ impl GroupDirs {
                 Entry::Occupied(existing) => existing.into_mut(),
                 Entry::Vacant(missing) => {
                     let dir = missing.insert(DataDir::create(&replica_path(&root.path, group))?);
-                    dir.init(self.node, parts)?;
+                    if dir.is_empty() {
+                        dir.init(self.node, parts)?;
+                    }
                     dir
                 }
             };
@@ -171,7 +183,7 @@ pub(crate) fn listed_directories(root: &Path) -> Result<Vec<PathBuf>, CliError> 
         let message = format!("{} is missing: {LIST_HINT}", root.join(GROUPS_FILE).display());
         return Err(CliError::new(Exit::Environment, message));
     }
-    check_replicas_are_listed(root, &listed)?;
+    check_replicas_are_listed(root, &listed, &BTreeSet::new())?;
     Ok(listed.into_iter().map(|group| replica_path(root, group)).collect())
 }
 
@@ -217,30 +229,40 @@ fn lock_replica(
     Ok(Some((dir, file)))
 }
 
-fn check_replicas_are_listed(root: &Path, listed: &BTreeSet<Gid>) -> Result<(), CliError> {
+/// Fails if `root` has a replica that is not `listed`, unless a start with `groups` can take it over.
+fn check_replicas_are_listed(
+    root: &Path,
+    listed: &BTreeSet<Gid>,
+    groups: &BTreeSet<Gid>,
+) -> Result<(), CliError> {
     for group in data_dir::groups_below(root)? {
         if !listed.contains(&group) {
-            check_is_empty(&replica_path(root, group), group)?;
+            check_unlisted(&replica_path(root, group), group, groups)?;
         }
     }
     Ok(())
 }
 
-/// Fails if the subdirectory of an unlisted group has files of a replica. An empty one may be a mount
-/// point.
-fn check_is_empty(path: &Path, group: Gid) -> Result<(), CliError> {
+/// Fails if the subdirectory of an unlisted group has files of a replica, unless that replica is unused
+/// and among `groups`. An empty subdirectory may be a mount point.
+fn check_unlisted(path: &Path, group: Gid, groups: &BTreeSet<Gid>) -> Result<(), CliError> {
     if data_dir::has_no_node_files(path) {
         return Ok(());
     }
 
+    // A used replica shows that the list is lost or old, and so may lack a lost group too.
     let disk = Arc::new(RealDisk::read_only(path));
     let is_used = ClusterFile::peek(disk)?.is_some_and(|file| file.is_used());
+    if !is_used && groups.contains(&group) {
+        return Ok(());
+    }
+
     let hint = if is_used {
         LIST_HINT.to_owned()
     } else {
         format!(
-            "if the node's first start with {group} was interrupted, move that subdirectory away and \
-             start again with the same line; otherwise {LIST_HINT}"
+            "if the node's first start with {group} was interrupted, repeat that start, or move that \
+             subdirectory away; otherwise {LIST_HINT}"
         )
     };
     let message = format!("{} is not listed in the file {GROUPS_FILE}: {hint}", path.display());

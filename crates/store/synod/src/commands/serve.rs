@@ -3,6 +3,9 @@
 //! A start checks the flags, the directory and the address before it opens the log, and claims the
 //! directory only once the server listens. So a start that fails leaves no new node.
 //!
+//! A first start that is killed before its claim can be repeated. The next one opens what the first has
+//! created, just as a restart would, so the node forgets nothing.
+//!
 //! With `--groups` there is one exception: if the disk fails during the claim, the new subdirectories
 //! stay. A failed start may also have given the node's cluster id to a replica that had none.
 
@@ -78,7 +81,7 @@ pub struct NodeFlags {
     /// Use this data directory, created by --bootstrap.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Create the data directory first. Fails if it already holds a node.
+    /// Create the data directory first. Fails if a node has already started in it.
     #[arg(long, env = "SYNOD_BOOTSTRAP", value_parser = FalseyValueParser::new())]
     pub bootstrap: bool,
     /// The HTTP port.
@@ -299,13 +302,13 @@ impl NodeFlags {
         let mut dir = self.lock_dir(&writer, listen)?;
 
         // A wrong directory is reported below, in preference to a busy port.
-        let is_right_dir =
-            if self.bootstrap { dir.is_empty() } else { dir.is_of_node(role.id, parts)? };
+        let must_init = self.bootstrap && (dir.is_empty() || dir.is_claimed());
+        let is_right_dir = if must_init { dir.is_empty() } else { dir.is_of_node(role.id, parts)? };
         if is_right_dir {
             self.check_ports(listen).await?;
         }
 
-        if self.bootstrap {
+        if must_init {
             dir.init(role.id, parts)?;
         }
         let mut storage = parts.open_storage(dir.disk.clone(), role.id, Gid::NONE)?;
@@ -323,7 +326,7 @@ impl NodeFlags {
         let writer = Writer::new(role.service, parts);
         let dir = self.lock_dir(&writer, listen)?;
         let mut group_dirs = if self.bootstrap {
-            GroupDirs::of_new_node(&dir, role.id)?
+            GroupDirs::of_new_node(&dir, role.id, &role.groups)?
         } else {
             GroupDirs::of_existing_node(&dir, role.id, &role.groups)?
         };

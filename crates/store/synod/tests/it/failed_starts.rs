@@ -6,9 +6,12 @@ use std::{
     net::TcpListener,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use process_cluster::Topology;
+use protocol::{Gid, NodeId};
+use wal::{NodeStorage, RealDisk};
 
 use crate::files::paths_below;
 use crate::harness::{
@@ -54,6 +57,73 @@ fn busy_port_leaves_no_directory_and_changes_no_file() {
         assert_eq!(checksums(&parent.join("node")), before, "{service}");
         fs::remove_dir_all(&parent).unwrap();
     }
+}
+
+/// The last file that a first start has written when it is killed.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Written {
+    FirstSegment,
+    Identity,
+    ClusterFile,
+    ListOfGroups,
+}
+
+/// Leaves in `data` what a first start of `service` has `written`.
+fn leave_first_start(data: &Path, service: &str, written: Written) {
+    let has_groups = service.contains("--groups");
+    let dir = if has_groups { data.join("group-1") } else { data.to_owned() };
+    let id = if service.contains("--id") { NodeId(1) } else { viewservice::SERVICE_NODE };
+
+    NodeStorage::init(&dir, id, &wal::Config::default()).unwrap();
+    if written == Written::FirstSegment {
+        fs::rename(dir.join("identity"), dir.join("identity.tmp")).unwrap();
+    }
+    if written >= Written::ClusterFile {
+        let disk = Arc::new(RealDisk::open(&dir).unwrap());
+        let group = if has_groups { Gid(1) } else { Gid::NONE };
+        NodeStorage::open_group(disk, id, group, wal::Config::default()).unwrap();
+    }
+    if written == Written::ListOfGroups && has_groups {
+        fs::write(data.join("groups"), "1\n").unwrap();
+    }
+}
+
+#[test]
+fn interrupted_first_start_is_repeated_with_the_same_line() {
+    use Written::{ClusterFile, FirstSegment, Identity, ListOfGroups};
+    let host = TestCluster::unstarted(Topology::Kv);
+    let data = host.dir.path().join("data");
+    for service in SERVICES {
+        let line = format!("{service}{} --data data --bootstrap", host.addr(NODES[0]));
+        for written in [FirstSegment, Identity, ClusterFile, ListOfGroups] {
+            leave_first_start(&data, service, written);
+            start_and_kill(&host, &line);
+            assert_fails(&host.run(&line), EXIT_ENVIRONMENT, "start it without --bootstrap");
+            fs::remove_dir_all(&data).unwrap();
+        }
+    }
+}
+
+#[test]
+fn bootstrap_erases_nothing_of_a_node_that_has_lost_files() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    let addr = host.addr(NODES[0]);
+    let line = format!("serve kvpaxos --id 1 --peers 1={addr} --data data --bootstrap");
+    let remove = |name| fs::remove_file(host.dir.path().join("data").join(name)).unwrap();
+    let run_with_node = |command: &str| {
+        let mut node = BackgroundProcess::start(&mut host.command(&line));
+        node.wait_for_output("is listening on");
+        host.run_ok(&format!("{command} --addr {addr}"))
+    };
+
+    run_with_node("put k v");
+    remove("service");
+    assert_eq!(run_with_node("get k"), "v");
+
+    for name in ["service", "identity", "cluster"] {
+        remove(name);
+    }
+    assert_fails(&host.run(&line), EXIT_ENVIRONMENT, "but no identity");
 }
 
 #[test]

@@ -267,13 +267,19 @@ fn bootstrap_accepts_only_empty_subdirectories() {
 }
 
 #[test]
-fn interrupted_addition_of_a_group_is_repeated_without_its_subdirectory() {
+fn interrupted_addition_of_a_group_is_repeated_with_the_same_line() {
     let node = Node::with_two_groups();
     node.init_subdirectory("group-3");
-    node.assert_refused("1,2,3", "was interrupted, move that subdirectory away");
-
-    node.rename("group-3", "saved");
+    node.assert_refused("1,2", "was interrupted, repeat that start");
     node.run_until_used("1,2,3", &[3]);
+}
+
+#[test]
+fn unclaimed_node_that_has_lost_a_listed_replica_does_not_create_it_anew() {
+    let node = Node::with_two_groups();
+    fs::remove_file(node.path("service")).unwrap();
+    fs::remove_dir_all(node.path("group-2")).unwrap();
+    node.assert_refused("1,2 --bootstrap", "must not vote in group 2");
 }
 
 #[test]
