@@ -44,6 +44,10 @@ const SCRIPT_STACK_BYTES: usize = 8 << 20;
 const TLS_HANDSHAKE: u8 = 22;
 /// The bytes that are read from a client that should use TLS and does not.
 const MAX_PLAIN_BYTES: usize = 4096;
+/// How long an HTTP client may leave sent bytes unacknowledged, or take none. TCP's keepalive does not find
+/// a watcher whose machine has vanished, because a watch keeps sending, and Linux then retries for 15 minutes.
+#[cfg(target_os = "linux")]
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long running requests may take after the shutdown has begun.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// How long the store's client may then take to deliver its decisions. The store may be gone.
@@ -305,6 +309,13 @@ async fn open(
         let _ = stream.try_read(&mut [0; MAX_PLAIN_BYTES]);
         stream.write_all(refusal.as_bytes()).await?;
         return Err(io::ErrorKind::InvalidData.into());
+    }
+
+    // A Redis client may take no reply for long, while it still sends its pipeline. And not every
+    // kernel has the option.
+    #[cfg(target_os = "linux")]
+    if matches!(protocol, Protocol::Http) {
+        let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
     }
 
     let stream = net::configure_accepted(stream)?;

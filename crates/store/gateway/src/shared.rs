@@ -20,7 +20,7 @@ use crate::{
 /// How long input is discarded after a connection's last reply.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bytes that are discarded at a time.
-const LINGER_READ_BYTES: usize = 4 << 10;
+const DISCARD_BYTES: usize = 4 << 10;
 /// How often a gateway fetches the shard map, and checks that its client has an id.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -107,17 +107,19 @@ impl Store {
 /// Discards a connection's input after its last reply. Closing with unread input would reset the
 /// connection, and a client that is still sending would not see that reply.
 pub(crate) async fn linger(
-    mut input: impl AsyncRead + Unpin,
+    input: impl AsyncRead + Unpin,
     account: &Account,
     shutdown: &CancellationToken,
 ) {
-    let mut buffer = vec![0; LINGER_READ_BYTES];
-    let discard = async {
-        while let Ok(count @ 1..) = input.read(&mut buffer).await {
-            account.pace(count).await;
-        }
-    };
-    shutdown.run_until_cancelled(timeout(LINGER_TIMEOUT, discard)).await;
+    shutdown.run_until_cancelled(timeout(LINGER_TIMEOUT, discard(input, account))).await;
+}
+
+/// Discards `input` until it ends or fails.
+pub(crate) async fn discard(mut input: impl AsyncRead + Unpin, account: &Account) {
+    let mut buffer = vec![0; DISCARD_BYTES];
+    while let Ok(count @ 1..) = input.read(&mut buffer).await {
+        account.pace(count).await;
+    }
 }
 
 /// The two addresses of a connection.

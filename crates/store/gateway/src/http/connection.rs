@@ -3,20 +3,39 @@
 //! hyper serves one request at a time, and begins the next only when the reply is sent. A client
 //! that reads nothing therefore costs one reply, until [`IDLE_TIMEOUT`].
 
-use std::{pin::pin, sync::Mutex, time::Duration};
+use std::{
+    io,
+    pin::{Pin, pin},
+    sync::Mutex,
+    task::{Context, Poll},
+    time::Duration,
+};
 
-use axum::{body::Body, extract::Request, response::Response};
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{HeaderValue, header},
+    response::Response,
+};
 use futures_util::FutureExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use net::Connection;
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    io::{AsyncRead, ReadBuf},
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
 use tokio_util::{
     io::{InspectReader, InspectWriter},
     sync::CancellationToken,
 };
 
-use crate::{budget::Account, mutex::lock, shared::linger};
+use crate::{
+    budget::Account,
+    mutex::lock,
+    shared::{discard, linger},
+};
 
 /// The maximum size of a request's first line and headers.
 const MAX_HEADER_BYTES: usize = 16 << 10;
@@ -28,6 +47,10 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// balancers keep a connection, so that they do not send into one that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// Marks a reply that goes on until its client leaves. It is the last one of its connection.
+#[derive(Clone, Copy)]
+pub(super) struct Endless;
+
 /// Answers each request on `stream` with `respond`. After `shutdown`, finishes the running one.
 pub(super) async fn serve<F: Future<Output = Response>>(
     mut stream: Connection,
@@ -36,18 +59,29 @@ pub(super) async fn serve<F: Future<Output = Response>>(
     respond: impl Fn(Request) -> F,
 ) {
     let timer = &Timer::new();
+    let endless_reply = &Notify::new();
     let service = service_fn(|request: Request<Incoming>| {
         timer.restart(Phase::Responding);
-        respond(request.map(Body::new)).map(|response| {
+        respond(request.map(Body::new)).map(|mut response| {
             timer.restart(Phase::Idle);
+            if response.extensions().get::<Endless>().is_some() {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+                endless_reply.notify_one();
+            }
             Ok::<_, !>(response)
         })
     });
 
     // The connection borrows the stream, so it ends with this block, before the stream lingers.
     {
-        let timed = InspectReader::new(&mut stream, |_: &[u8]| timer.on_read());
-        let timed = InspectWriter::new(timed, |_: &[u8]| timer.on_write());
+        let (reader, writer) = tokio::io::split(&mut stream);
+        let reader = Mutex::new(reader);
+        let timed = tokio::io::join(
+            InspectReader::new(SharedReader(&reader), |_: &[u8]| timer.on_read()),
+            InspectWriter::new(writer, |_: &[u8]| timer.on_write()),
+        );
         let connection = http1::Builder::new()
             .max_header_size(MAX_HEADER_BYTES)
             // A client may close its sending side, and still wait for the reply.
@@ -57,9 +91,17 @@ pub(super) async fn serve<F: Future<Output = Response>>(
             .writev(true)
             .serve_connection(TokioIo::new(timed), service);
 
+        // hyper reads nothing during a reply, so it would notice that a watcher has left only when a
+        // later write fails. Until then the watch would keep its place.
+        let watcher_has_left = async {
+            endless_reply.notified().await;
+            discard(SharedReader(&reader), account).await;
+        };
+
         let mut connection = pin!(connection);
         tokio::select! {
             _ = &mut connection => {}
+            () = watcher_has_left => return,
             () = timer.expired() => return,
             () = shutdown.cancelled() => {
                 connection.as_mut().graceful_shutdown();
@@ -68,6 +110,19 @@ pub(super) async fn serve<F: Future<Output = Response>>(
         }
     }
     linger(stream, account, shutdown).await;
+}
+
+/// A reader that two futures of one task share.
+struct SharedReader<'a, R>(&'a Mutex<R>);
+
+impl<R: AsyncRead + Unpin> AsyncRead for SharedReader<'_, R> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(self.0)).poll_read(cx, buf)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use axum::{
     Extension,
     body::Body,
     extract::State,
-    http::{HeaderMap, Uri, header},
+    http::{HeaderMap, Uri},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{access::Caller, error::Error, input, json};
+use super::{access::Caller, connection::Endless, error::Error, input, json};
 use crate::users::Role;
 
 /// The maximum number of watches of one gateway. Each asks every group twice a second.
@@ -32,6 +32,9 @@ pub(super) const MAX_WATCHES: usize = 256;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a group has not answered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The headers of a watch. Without the second, nginx holds the events back until its buffer is full.
+const HEADERS: [(&str, &str); 2] =
+    [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
 
 /// Answers `GET /v1/watch` with a stream of events, which ends after an error or at the shutdown.
 pub(super) async fn start(
@@ -69,7 +72,7 @@ pub(super) async fn start(
     let events = watcher.into_events().take_until(shutdown);
     let chunks = events.map(move |event| Ok::<_, !>(account.charged(event.into())));
     let body = Body::from_stream(chunks);
-    Ok(([(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
+    Ok((HEADERS, Extension(Endless), body).into_response())
 }
 
 /// The state of one watch.

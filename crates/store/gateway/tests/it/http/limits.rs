@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::{
     io::AsyncWriteExt,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 use super::{client::Http, start};
-use crate::fixture::TIMEOUT;
+use crate::fixture::{TIMEOUT, within_timeout};
 
 #[tokio::test]
 async fn oversized_requests_get_an_error_although_they_are_still_being_sent() {
@@ -107,7 +107,7 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
         return simulator::report_skipped("`ulimit -Hn` is below 2600");
     }
 
-    let (cluster, served, _) = start().await;
+    let (_cluster, served, _) = start().await;
     let line = "GET /v1/watch?prefix=%7Ba%7D";
     let mut watches = Vec::new();
     for _ in 0..256 {
@@ -119,14 +119,44 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
     let mut http = Http::connect(served.http).await;
     http.call(line, "").await.assert_error(503, "256 watches");
 
-    watches.pop();
-    // Only a write tells a closed connection from one whose sending side is closed.
-    let retry = async {
-        while http.call(line, "").await.status != 200 {
-            cluster.client.put("{a}", "").await.unwrap();
-        }
+    // No write to this watcher fails, so the gateway must notice the end of its input.
+    let mut closed = watches.pop().unwrap();
+    closed.stream.shutdown().await.unwrap();
+    within_timeout(async { while closed.line().await.is_some() {} }).await;
+    assert_eq!(http.call(line, "").await.status, 200);
+}
+
+#[tokio::test]
+async fn watch_tells_a_proxy_not_to_buffer_it() {
+    let (_cluster, _served, mut http) = start().await;
+    assert_eq!(http.call("GET /v1/watch", "").await.header("x-accel-buffering"), Some("no"));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+#[ignore = "long"]
+async fn watch_of_a_machine_that_has_vanished_is_closed() {
+    use socket2::{SockFilter, SockRef};
+
+    let (_cluster, served, mut watch) = start().await;
+    assert_eq!(watch.call("GET /v1/watch", "").await.status, 200);
+    // This filter, `ret #0`, drops each packet before TCP can acknowledge it.
+    let drop_all = SockFilter::new(0x06, 0, 0, 0);
+    SockRef::from(watch.stream.get_ref()).attach_filter(&[drop_all]).unwrap();
+
+    let mut http = Http::connect(served.http).await;
+    let only_this_one = "synod_connections{protocol=\"http\"} 1";
+    let mut is_closed = async || {
+        let metrics = http.call("GET /metrics", "").await.body;
+        String::from_utf8_lossy(&metrics).contains(only_this_one)
     };
-    timeout(TIMEOUT, retry).await.unwrap();
+    assert!(!is_closed().await);
+    within_timeout(async {
+        while !is_closed().await {
+            sleep(Duration::from_secs(1)).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
