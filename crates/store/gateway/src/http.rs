@@ -156,7 +156,8 @@ impl Server {
         }
 
         add_headers(&mut response);
-        if is_last {
+        // The client of a gateway that is cut off should connect again, and so reach another node.
+        if is_last || self.shared.cut_off.is_cut_off() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if let Some(command) = command

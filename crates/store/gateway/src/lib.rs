@@ -11,6 +11,8 @@
 //!   timeout. While a write waits for a group that is down, that holds only for commands that name its keys.
 //! - **An outage takes only its own keys.** Requests for a group that is down are soon refused at once,
 //!   and then delay no request for another group.
+//! - **No dead end.** A gateway that has reached no group for 30 s closes its Redis connections, so that
+//!   clients try another. A command that it leaves unanswered has not begun.
 //! - **Explicit outcomes.** An error says whether the request may have been applied.
 //! - **Bounded.** All connections share one budget of memory, and scripts have limits of their own.
 //!
@@ -25,13 +27,14 @@
 //!
 //! # Where to start reading
 //!
-//! `server.rs` accepts connections, and `budget.rs` limits them. `outages.rs` finds the groups that are down.
-//! For Redis, `redis/command.rs` parses a command, `redis/keyspace.rs`
+//! `server.rs` accepts connections, and `budget.rs` limits them. `outages.rs` finds the groups that are down,
+//! and `cut_off.rs` notices that all are. For Redis, `redis/command.rs` parses a command, `redis/keyspace.rs`
 //! gives it its meaning, and `redis/executor.rs` runs it in a transaction. `http.rs` has the routes
 //! of the HTTP API, and `monitor.rs` those for operators. The manuals are `docs/reference/redis.md`,
 //! `docs/reference/http.md` and `docs/guides/monitoring.md`.
 
 mod budget;
+mod cut_off;
 mod http;
 mod metrics;
 pub mod monitor;

@@ -64,6 +64,6 @@ impl Server {
     ) {
         let client = Client::new(account.id, endpoints);
         let session = Session::new(Arc::clone(&self.0), client, Arc::clone(&account));
-        connection::serve(session, stream, &account, &self.0.shared.shutdown).await;
+        connection::serve(session, stream, &account, &self.0.shared).await;
     }
 }

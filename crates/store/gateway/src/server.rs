@@ -29,6 +29,7 @@ use tokio_util::{
 use crate::{
     Monitor, Store,
     budget::{Account, Budget, CurrentLimits, Limits},
+    cut_off::CutOff,
     http,
     metrics::{Metrics, Protocol},
     redis,
@@ -197,6 +198,7 @@ impl Servers {
             users,
             metrics,
             budget,
+            cut_off: CutOff::default(),
             shutdown: shutdown.clone(),
             stopping,
         });
@@ -209,7 +211,11 @@ impl Servers {
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
             let follow_store = async {
                 let Some(store) = &shared.store else { return };
-                tokio::join!(store.keep_client_ready(), shared.budget.outages.follow(store));
+                tokio::join!(
+                    store.keep_client_ready(),
+                    shared.budget.outages.follow(store),
+                    shared.cut_off.follow(|| store.connected_client())
+                );
             };
             tokio::join!(shared.users.follow_file(), shared.budget.follow(limits), follow_store);
         }));

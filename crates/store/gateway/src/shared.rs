@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     budget::{Account, Budget},
+    cut_off::CutOff,
     metrics::Metrics,
     users::Users,
 };
@@ -31,6 +32,7 @@ pub(crate) struct Shared {
     pub(crate) users: Users,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) cut_off: CutOff,
     /// Tells connections to finish their running requests and close.
     pub(crate) shutdown: CancellationToken,
     /// Makes `/ready` fail. It is cancelled with `shutdown` at the latest.

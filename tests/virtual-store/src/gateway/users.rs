@@ -33,6 +33,8 @@ const MAX_LATENESS: Duration = Duration::from_millis(30);
 const MAX_CALM: Duration = Duration::from_secs(12);
 /// The range of the length of such a fault. Most outlast the 5 s for which a request is retried.
 const ISOLATION: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(8);
+/// The pause of a user whose connection was closed.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Two gateways with their users, who work until this is dropped.
 pub struct RandomUsers {
@@ -132,6 +134,21 @@ impl User<'_> {
         }
     }
 
+    /// Sends `commands`, and returns a reply for each. Connects again if the gateway has closed the
+    /// connection, as it does after a long time without any group.
+    ///
+    /// A command without a reply counts as not applied, so the history fails if it was.
+    async fn send(&mut self, commands: &[impl AsRef<str>]) -> Vec<Reply> {
+        let mut replies = self.redis.pipeline_until_closed(commands).await;
+        if replies.len() < commands.len() {
+            let unanswered = Reply::Error("TRYAGAIN not applied: there was no reply".to_owned());
+            replies.resize(commands.len(), unanswered);
+            sleep(RECONNECT_DELAY).await;
+            self.redis = Redis::connect(self.gateway).await;
+        }
+        replies
+    }
+
     /// Draws between one and `most` steps.
     fn random_steps(&mut self, lists: &Lists, most: u64) -> Vec<Step> {
         let mut steps = Vec::new();
@@ -174,7 +191,7 @@ impl User<'_> {
             });
         }
 
-        let replies = self.redis.pipeline(&commands).await;
+        let replies = self.send(&commands).await;
         let mut committed = Vec::new();
         for Block { index, mut steps, last_command } in blocks {
             let reply = &replies[last_command];
@@ -201,10 +218,9 @@ impl User<'_> {
     async fn watch_and_write(&mut self, lists: &Lists) {
         let watched = lists.random_key(&mut self.rng);
         // This user is careless, and goes on whatever `WATCH` replies.
-        let replies =
-            self.redis.pipeline(&[format!("WATCH {watched}"), format!("GET {watched}")]).await;
+        let replies = self.send(&[format!("WATCH {watched}"), format!("GET {watched}")]).await;
         let Some(list) = redis_list(&replies[1]) else {
-            self.redis.call("UNWATCH").await;
+            self.send(&["UNWATCH"]).await;
             return;
         };
         sleep(self.rng.between(Duration::ZERO, MAX_LATENESS)).await;
@@ -225,7 +241,7 @@ impl User<'_> {
 
         let steps = [Step::Read { key: watched, list: Some(list) }, Step::Append { key, element }];
         let index = lists.begin(&steps);
-        let outcome = match self.redis.pipeline(&commands).await.pop().expect("EXEC has a reply") {
+        let outcome = match self.send(&commands).await.pop().expect("EXEC has a reply") {
             Reply::Nil => Outcome::NotApplied,
             reply => redis_outcome(&reply),
         };

@@ -50,6 +50,12 @@ impl Redis {
 
     /// Like [`pipeline`](Self::pipeline), but returns `None` if the gateway closes the connection.
     pub async fn try_pipeline(&mut self, commands: &[impl AsRef<str>]) -> Option<Vec<Reply>> {
+        let replies = self.pipeline_until_closed(commands).await;
+        (replies.len() == commands.len()).then_some(replies)
+    }
+
+    /// Sends all `commands` at once, and returns the replies that come before the connection is closed.
+    pub async fn pipeline_until_closed(&mut self, commands: &[impl AsRef<str>]) -> Vec<Reply> {
         let mut request = String::new();
         for command in commands {
             let args: Vec<&str> = command.as_ref().split(' ').collect();
@@ -58,15 +64,17 @@ impl Redis {
                 request += &format!("${}\r\n{arg}\r\n", arg.len());
             }
         }
-        self.0.write_all(request.as_bytes()).await.ok()?;
+        if self.0.write_all(request.as_bytes()).await.is_err() {
+            return Vec::new();
+        }
 
         let mut replies = Vec::new();
         for command in commands {
-            let reply = self.read_reply().await?;
+            let Some(reply) = self.read_reply().await else { break };
             trace(&format!("{:.80} gets {reply:?}", command.as_ref()));
             replies.push(reply);
         }
-        Some(replies)
+        replies
     }
 
     async fn read_reply(&mut self) -> Option<Reply> {

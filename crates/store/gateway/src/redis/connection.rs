@@ -19,7 +19,12 @@ use super::{
     request::{Decoder, Request},
     session::{MAX_BATCH, Session},
 };
-use crate::{budget::Account, shared::linger, users::MAX_ANONYMOUS_REQUESTS};
+use crate::{
+    budget::Account,
+    cut_off::CUT_OFF_AFTER,
+    shared::{Shared, linger},
+    users::MAX_ANONYMOUS_REQUESTS,
+};
 
 /// The size of the decoded requests at which decoding pauses, in bytes.
 const MAX_PENDING_BYTES: usize = 512 << 10;
@@ -37,7 +42,7 @@ pub(super) async fn serve(
     session: Session,
     mut stream: net::Connection,
     account: &Arc<Account>,
-    shutdown: &CancellationToken,
+    shared: &Shared,
 ) {
     let mut connection = Connection {
         session,
@@ -45,9 +50,14 @@ pub(super) async fn serve(
         output: Buffer::default(),
         is_flushed: true,
         anonymous: None,
+        cut_off: shared.cut_off.token(),
     };
+    if connection.cut_off.is_cancelled() {
+        connection.close_with(&reaches_no_group());
+    }
+
     // An error means that the client is gone.
-    let _ = account.until_evicted(connection.run(&mut stream, account, shutdown)).await;
+    let _ = account.until_evicted(connection.run(&mut stream, account, &shared.shutdown)).await;
 
     // An evicted client is told why, but only if it has all its replies. Otherwise the client would
     // take the error for the reply to a command that has run.
@@ -66,6 +76,8 @@ struct Connection {
     is_flushed: bool,
     /// `None` while the client is logged in.
     anonymous: Option<Anonymous>,
+    /// Tells the connection that the gateway reaches no group.
+    cut_off: CancellationToken,
 }
 
 /// The limits of a client that has not logged in.
@@ -86,6 +98,7 @@ impl Connection {
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(&mut *stream);
         let mut stopped = pin!(shutdown.cancelled());
+        let mut cut_off = pin!(self.cut_off.clone().cancelled_owned());
         let mut charge = account.charge(0);
         // The bytes that the previous round has read, or has made as replies.
         let mut handled_bytes = 0;
@@ -136,6 +149,8 @@ impl Connection {
                     handled_bytes = count;
                 }
                 () = &mut stopped => break,
+                // The next step closes the connection.
+                () = &mut cut_off, if !self.cut_off.is_cancelled() => {}
                 () = login_timeout => {
                     self.close_with(&no_login_in_time());
                     break;
@@ -185,7 +200,11 @@ impl Connection {
         }
 
         let mut replies = BytesMut::new();
-        if !self.input.pending.is_empty() {
+        if self.must_send_client_away() {
+            // No error follows the last reply. The client would take it for the next command's reply,
+            // and so would not send that command to another node.
+            self.session.is_closing = true;
+        } else if !self.input.pending.is_empty() {
             self.is_flushed = false;
             if let Some(anonymous) = &mut self.anonymous {
                 anonymous.commands += 1;
@@ -200,6 +219,15 @@ impl Connection {
             return None;
         }
         Some(replies.len())
+    }
+
+    /// Returns whether the gateway is cut off, and the connection should begin no further command.
+    ///
+    /// A `MULTI` block goes on as far as it has arrived. A library that sent only the unanswered rest of
+    /// the block again would run that rest outside a transaction.
+    fn must_send_client_away(&self) -> bool {
+        let is_inside_block = self.session.is_in_multi() && !self.input.pending.is_empty();
+        self.cut_off.is_cancelled() && !is_inside_block
     }
 
     /// Makes `error` the last reply.
@@ -219,6 +247,13 @@ impl Connection {
 fn no_login_in_time() -> Reply {
     Reply::Error(format!(
         "NOAUTH Authentication required within {PATIENCE:?} and {MAX_ANONYMOUS_REQUESTS} commands."
+    ))
+}
+
+fn reaches_no_group() -> Reply {
+    Reply::Error(format!(
+        "TRYAGAIN not applied: this node has reached no group for {CUT_OFF_AFTER:?}: use another \
+         node, or see `synod status`"
     ))
 }
 

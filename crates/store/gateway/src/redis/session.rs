@@ -95,6 +95,11 @@ impl Session {
         self.multi.as_ref().map_or(0, |multi| multi.memory) + self.watch.memory
     }
 
+    /// Returns whether the next command comes between `MULTI` and `EXEC`.
+    pub(super) fn is_in_multi(&self) -> bool {
+        self.multi.is_some()
+    }
+
     /// Returns the name of the client's user, or `None` if it must log in.
     pub(super) fn user_name(&self) -> Option<&str> {
         self.context.shared.users.name(self.client.login.as_deref())

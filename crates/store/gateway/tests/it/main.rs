@@ -6,5 +6,6 @@ mod fixture;
 mod redis_client;
 
 mod budget;
+mod cut_off;
 mod http;
 mod redis;

@@ -1,0 +1,220 @@
+//! A gateway that reaches no group sends its clients to other nodes. These tests run in virtual time.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use cluster::{Client, Config, Node, registry::GroupId, storage::Storage};
+use gateway::{InProcess, Limits, Store, users::Users};
+use net::{Connection, FaultInjector, MemoryNetwork, Network};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    time::{Instant, sleep},
+};
+use wal::{Disk, NodeStorage, OpenError, SimDisk, storage::SnapshotExecutor};
+
+use crate::fixture::{Healthy, TIMEOUT, within_timeout};
+
+const ADDR: &str = "127.0.0.1:7001";
+/// The time without a group after which a gateway closes its connections, as the manual says.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(30);
+/// The time in which a gateway notices that a cut has begun or ended.
+const NOTICE_TIME: Duration = Duration::from_secs(8);
+
+/// Disks in memory, which need no thread.
+#[derive(Default)]
+struct SimStorage(Mutex<BTreeMap<String, SimDisk>>);
+
+impl Storage for SimStorage {
+    fn disk(&self, name: &str) -> Result<Arc<dyn Disk>, OpenError> {
+        Ok(Arc::new(self.0.lock().unwrap().entry(name.to_owned()).or_default().clone()))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        Ok(self.0.lock().unwrap().keys().filter(|name| !name.is_empty()).cloned().collect())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.lock().unwrap().remove(name);
+        Ok(())
+    }
+
+    fn log_config(&self, _: GroupId) -> wal::Config {
+        wal::Config { inline: true, ..wal::Config::small() }
+    }
+
+    fn adapt(&self, replica: NodeStorage) -> NodeStorage {
+        let executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(std::future::ready(()))));
+        NodeStorage { snapshot_executor: executor, ..replica }
+    }
+}
+
+/// One node, and a gateway on another machine.
+struct Site {
+    gateway: InProcess,
+    faults: FaultInjector,
+    /// A client that no fault affects.
+    client: Client,
+    _node: Node,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+        let faults = FaultInjector::new();
+        let config = Config {
+            network: Arc::new(faults.wrap(Arc::clone(&network), "node")),
+            storage: Arc::new(SimStorage::default()),
+            ..Config::new("")
+        };
+        let node = Node::start(config).await.unwrap();
+        let client = Client::connect_over(Arc::clone(&network), ADDR).await.unwrap();
+        let client = client.with_timeout(TIMEOUT);
+        client.get("").await.unwrap();
+
+        let store = Store::new(Arc::new(faults.wrap(network, "gateway")), ADDR);
+        let gateway =
+            InProcess::start(store, Users::everybody(), Limits::default(), Arc::new(Healthy));
+        Self { gateway, faults, client, _node: node }
+    }
+
+    /// Returns a Redis connection that has been served.
+    async fn redis(&self) -> Lines {
+        let mut redis = Lines::new(self.gateway.connect_redis().await);
+        assert_eq!(redis.call("SET k v").await.unwrap(), "+OK");
+        redis
+    }
+
+    async fn is_http_closed_after_reply(&self) -> bool {
+        let mut http = Lines::new(self.gateway.connect_http().await);
+        http.send("GET /v1/kv/k HTTP/1.1\r\n").await;
+        loop {
+            match http.next().await.unwrap().as_str() {
+                "connection: close" => return true,
+                "" => return false,
+                _ => {}
+            }
+        }
+    }
+}
+
+/// A connection whose requests and replies are lines.
+struct Lines(BufReader<Connection>);
+
+impl Lines {
+    fn new(connection: Connection) -> Self {
+        Self(BufReader::new(connection))
+    }
+
+    async fn send(&mut self, line: &str) {
+        self.0.write_all(format!("{line}\r\n").as_bytes()).await.unwrap();
+    }
+
+    /// Returns the next line, or `None` if the gateway has closed the connection.
+    async fn next(&mut self) -> Option<String> {
+        let mut line = String::new();
+        within_timeout(self.0.read_line(&mut line)).await.unwrap();
+        line.strip_suffix("\r\n").map(str::to_owned)
+    }
+
+    async fn call(&mut self, line: &str) -> Option<String> {
+        self.send(line).await;
+        self.next().await
+    }
+
+    /// Returns all lines until the gateway closes the connection.
+    async fn rest(&mut self) -> Vec<String> {
+        let mut lines = Vec::new();
+        while let Some(line) = self.next().await {
+            lines.push(line);
+        }
+        lines
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_outlast_silence_and_short_cuts() {
+    let site = Site::start().await;
+    let mut redis = site.redis().await;
+    sleep(2 * CUT_OFF_AFTER).await;
+
+    for _ in 0..2 {
+        site.faults.isolate("gateway");
+        sleep(CUT_OFF_AFTER - NOTICE_TIME).await;
+        site.faults.rejoin("gateway");
+        sleep(NOTICE_TIME).await;
+    }
+    assert_eq!(redis.call("SET k w").await.unwrap(), "+OK");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_are_closed_and_new_ones_refused_until_the_cut_ends() {
+    let site = Site::start().await;
+    let mut idle = site.redis().await;
+    let mut in_multi = site.redis().await;
+    in_multi.call("MULTI").await;
+    assert_eq!(in_multi.call("SET k queued").await.unwrap(), "+QUEUED");
+
+    site.faults.isolate("gateway");
+    let cut_at = Instant::now();
+    assert_eq!(idle.next().await, None);
+    assert!((CUT_OFF_AFTER..CUT_OFF_AFTER + NOTICE_TIME).contains(&cut_at.elapsed()));
+    assert_eq!(in_multi.next().await, None);
+
+    let mut new = Lines::new(site.gateway.connect_redis().await);
+    let refusal = new.call("PING").await.unwrap();
+    assert!(refusal.starts_with("-TRYAGAIN not applied: this node has reached no group"));
+    assert_eq!(new.next().await, None);
+    assert!(site.is_http_closed_after_reply().await);
+
+    site.faults.rejoin("gateway");
+    sleep(NOTICE_TIME).await;
+    assert_eq!(site.client.get("k").await.unwrap().unwrap(), "v");
+    site.redis().await;
+    assert!(!site.is_http_closed_after_reply().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn exactly_the_answered_commands_of_a_pipeline_are_applied() {
+    const COMMANDS: usize = 500;
+    let site = Site::start().await;
+    let mut redis = site.redis().await;
+    let mut idle = site.redis().await;
+
+    // The first commands are running when the gateway gives up, and the cut ends just then.
+    site.faults.isolate("gateway");
+    sleep(CUT_OFF_AFTER - Duration::from_secs(1)).await;
+    redis.send(&["INCR n"; COMMANDS].join("\r\n")).await;
+    assert_eq!(idle.next().await, None);
+    site.faults.rejoin("gateway");
+
+    let replies = redis.rest().await;
+    assert!((1..COMMANDS).contains(&replies.len()), "{replies:?}");
+    sleep(NOTICE_TIME).await;
+    let counter = site.client.get("n").await.unwrap().unwrap_or("0".into());
+    let applied: usize = str::from_utf8(&counter).unwrap().parse().unwrap();
+    let count = |start| replies.iter().filter(|reply| reply.starts_with(start)).count();
+    assert!((count(":")..=count(":") + count("-UNKNOWN")).contains(&applied), "{replies:?}");
+}
+
+/// A library that sent the rest of the block again would run it outside a transaction.
+#[tokio::test(start_paused = true)]
+async fn block_that_has_arrived_is_answered_up_to_its_end_although_the_client_reads_late() {
+    let site = Site::start().await;
+    let mut redis = site.redis().await;
+    site.faults.isolate("gateway");
+
+    // These replies fill all buffers, so the connection stops in the middle of the block.
+    let queued = 20_000;
+    let block = format!("MULTI\r\n{}EXEC\r\nPING", "PING\r\n".repeat(queued));
+    within_timeout(redis.send(&block)).await;
+    sleep(2 * CUT_OFF_AFTER).await;
+
+    let replies = redis.rest().await;
+    assert_eq!(replies.iter().filter(|reply| *reply == "+QUEUED").count(), queued);
+    assert_eq!(replies[1 + queued], format!("*{queued}"));
+    assert_eq!(replies.len(), 2 + 2 * queued, "the command after the block has not begun");
+}
