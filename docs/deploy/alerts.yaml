@@ -62,7 +62,7 @@ groups:
         annotations:
           summary: "a transaction keeps keys of group {{ $labels.group }} locked"
       - alert: SynodCertificateExpires
-        expr: synod_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: synod_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels:
           severity: warning
         annotations:

@@ -54,9 +54,9 @@ pub struct Config {
     pub memory: Option<MemoryLimit>,
     /// See [`paxosrsm::core::Config::snapshot_bytes`]. Default: 64 MiB.
     pub snapshot_bytes: u64,
-    /// Remarks of the program that runs the node, for the cluster's status. Each continues the
-    /// words "node 1". Default: none.
-    pub remarks: Vec<String>,
+    /// Returns the present remarks of the program that runs the node, for the cluster's status. Each
+    /// continues the words "node 1". Default: none.
+    pub remarks: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// Where the node keeps its data.
     pub storage: Arc<dyn Storage>,
     /// The network. Default: TCP.
@@ -81,7 +81,7 @@ impl Config {
             quota_bytes: wal::space::DEFAULT_QUOTA_BYTES,
             memory: None,
             snapshot_bytes: paxosrsm::core::Config::new(Default::default()).snapshot_bytes,
-            remarks: Vec::new(),
+            remarks: Arc::new(Vec::new),
             storage: Arc::new(Directory(data.as_ref().to_owned())),
             network: Arc::new(TcpNetwork),
             clock: Arc::new(SystemTime::now),

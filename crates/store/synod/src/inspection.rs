@@ -34,10 +34,14 @@ impl Inspection {
         cluster: Option<ClusterId>,
         time_limit: Duration,
     ) -> Result<Self, CliError> {
-        match Self::ask(endpoints, cluster, time_limit).await {
-            Err(error) if error.exit != Exit::Usage => Ok(Report::unreachable(error).into()),
-            result => result,
+        let mut inspection = match Self::ask(endpoints, cluster, time_limit).await {
+            Err(error) if error.exit != Exit::Usage => Report::unreachable(error).into(),
+            result => result?,
+        };
+        if let Some(warning) = security::expiry_warning() {
+            inspection.report.findings.push(format!("this process {warning}"));
         }
+        Ok(inspection)
     }
 
     async fn ask(

@@ -12,7 +12,10 @@ use net::{
     tls::{Certificates, file_names},
 };
 
-use crate::error::{CliError, Exit};
+use crate::{
+    error::{CliError, Exit},
+    next_steps,
+};
 
 /// The id of `--insecure`.
 const INSECURE: &str = "insecure";
@@ -93,6 +96,11 @@ pub(crate) fn certificates() -> Option<Arc<Certificates>> {
 pub(crate) fn server_certificates() -> Option<Arc<Certificates>> {
     let security = SECURITY.get()?;
     if security.role == Some(Role::Node) { security.certificates.clone() } else { None }
+}
+
+/// Returns [the warning](Certificates::expiry_warning) of the certificates of `--certs`, if they have one.
+pub(crate) fn expiry_warning() -> Option<String> {
+    Some(next_steps::make_specific(&certificates()?.expiry_warning()?))
 }
 
 /// Returns TCP, with TLS if `--certs` is given.

@@ -4,7 +4,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, Weak},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use rustls::{
@@ -30,6 +30,11 @@ pub const CA_FILE: &str = "ca.crt";
 /// The interval at which the files are read again.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long before its end a certificate causes a warning: 30 days.
+const EXPIRY_NOTICE: Duration = Duration::from_hours(30 * 24);
+/// The interval at which the log repeats that warning.
+const EXPIRY_LOG_INTERVAL: Duration = Duration::from_hours(24);
+
 /// Returns the names of the certificate and of the key for `role`, such as `node.crt` and `node.key`.
 #[must_use]
 pub fn file_names(role: Role) -> [String; 2] {
@@ -47,7 +52,8 @@ pub struct CertificateError {
 /// A certificate with its key, and the trusted authorities, from the PEM files of one directory.
 ///
 /// A thread reads the files every [`RELOAD_INTERVAL`], so that a slow disk delays no connection. If
-/// they have changed and are valid, new connections use them. Otherwise it logs why not.
+/// they have changed and are valid, new connections use them. Otherwise it logs why not. The thread
+/// also logs the [`expiry_warning`](Self::expiry_warning) once a day.
 pub struct Certificates {
     dir: PathBuf,
     role: Role,
@@ -73,7 +79,10 @@ pub(super) struct Configs {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) anonymous_server: Arc<ServerConfig>,
-    expires_at: SystemTime,
+    /// The earliest end among the own certificate and its intermediate ones.
+    chain_expires_at: SystemTime,
+    /// The end of the authority that has signed them.
+    authority_expires_at: SystemTime,
     files: Files,
 }
 
@@ -99,10 +108,33 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// Returns the time at which the certificate in use expires, or an intermediate one before it.
+    /// Returns the time at which the certificate in use expires, or before it an intermediate one or
+    /// its authority.
+    ///
+    /// Nodes do not check the end of an authority, but the clients of [`accept_anonymous`](Self::accept_anonymous) do.
     #[must_use]
     pub fn expires_at(&self) -> SystemTime {
-        self.current().expires_at
+        self.current().expires_at()
+    }
+
+    /// Returns a warning with the next step, from 30 days before [`expires_at`](Self::expires_at) on.
+    /// It continues a subject such as "node 1".
+    #[must_use]
+    pub fn expiry_warning(&self) -> Option<String> {
+        let configs = self.current();
+        let when = match configs.expires_at().duration_since(SystemTime::now()) {
+            Ok(left) if left > EXPIRY_NOTICE => return None,
+            Ok(left) => format!("expires in {}", describe_time(left)),
+            Err(_) => "has expired".to_owned(),
+        };
+
+        let [certificate_name, _key] = file_names(self.role);
+        let (name, hint) = if configs.authority_expires_at < configs.chain_expires_at {
+            (CA_FILE, "change to a new authority".to_owned())
+        } else {
+            (certificate_name.as_str(), format!("replace it with one issued as `{}`", self.role))
+        };
+        Some(format!("uses {}, which {when}: {hint}", self.dir.join(name).display()))
     }
 
     /// Reads the files now.
@@ -125,9 +157,16 @@ impl Certificates {
     }
 }
 
-/// Reloads `certificates` until they are dropped, and logs each new problem once.
+/// The latest warning of an expiry in the log.
+struct LoggedExpiry {
+    expires_at: SystemTime,
+    logged_at: Instant,
+}
+
+/// Reloads `certificates` until they are dropped. Logs each new problem once, and an expiry daily.
 fn follow(certificates: &Weak<Certificates>) {
     let mut last_error = None;
+    let mut last_expiry: Option<LoggedExpiry> = None;
     loop {
         std::thread::sleep(RELOAD_INTERVAL);
         let Some(certificates) = certificates.upgrade() else { return };
@@ -138,6 +177,28 @@ fn follow(certificates: &Weak<Certificates>) {
             tracing::warn!("the earlier certificates stay in use, because {error}");
         }
         last_error = error;
+
+        let expires_at = certificates.expires_at();
+        let is_logged = last_expiry.as_ref().is_some_and(|last| {
+            last.expires_at == expires_at && last.logged_at.elapsed() < EXPIRY_LOG_INTERVAL
+        });
+        if !is_logged && let Some(warning) = certificates.expiry_warning() {
+            tracing::warn!("this process {warning}");
+            last_expiry = Some(LoggedExpiry { expires_at, logged_at: Instant::now() });
+        }
+    }
+}
+
+/// Returns `time` in whole days, hours or minutes.
+fn describe_time(time: Duration) -> String {
+    let minutes = time.as_secs() / 60;
+    let hours = minutes / 60;
+    if hours >= 48 {
+        format!("{} days", hours / 24)
+    } else if hours >= 2 {
+        format!("{hours} hours")
+    } else {
+        format!("{minutes} min")
     }
 }
 
@@ -167,11 +228,14 @@ fn parse_certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     (!all.is_empty()).then_some(all)
 }
 
-/// Returns the verifiers that trust the authorities in `pem`, or `None` if `pem` is malformed.
-fn parse_authorities(pem: &[u8], provider: &Arc<CryptoProvider>) -> Option<Verifiers> {
+/// Returns the verifiers that trust `authorities`, or `None` if one is malformed.
+fn verifiers_for(
+    authorities: &[CertificateDer<'_>],
+    provider: &Arc<CryptoProvider>,
+) -> Option<Verifiers> {
     let mut roots = RootCertStore::empty();
-    for certificate in parse_certificates(pem)? {
-        roots.add(certificate).ok()?;
+    for certificate in authorities {
+        roots.add(certificate.clone()).ok()?;
     }
     let roots = Arc::new(roots);
 
@@ -190,6 +254,22 @@ fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
         expiries.push(SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?);
     }
     expiries.into_iter().min()
+}
+
+/// Returns the latest end among the `authorities` that have signed `chain`.
+///
+/// The others do not count. While an authority is changed, the old one may run out without harm.
+fn authority_expiry(
+    authorities: &[CertificateDer<'_>],
+    chain: &[CertificateDer<'_>],
+    role: Role,
+    provider: &Arc<CryptoProvider>,
+) -> Option<SystemTime> {
+    let has_signed = |authority: &&[CertificateDer<'_>]| {
+        let verifiers = verifiers_for(authority, provider);
+        verifiers.is_some_and(|verifiers| check(chain, role, &verifiers).is_ok())
+    };
+    authorities.chunks(1).filter(has_signed).filter_map(earliest_expiry).max()
 }
 
 /// Returns the highest role whose name `certificate` has.
@@ -252,15 +332,18 @@ impl Configs {
         };
 
         let provider = Arc::new(provider());
-        let verifiers = parse_authorities(&files.authorities, &provider).ok_or_else(|| {
-            error(&dir.join(CA_FILE), "is not a list of PEM certificates: copy it again".into())
-        })?;
+        let not_a_list =
+            || error(&dir.join(CA_FILE), "is not a list of PEM certificates: copy it again".into());
+        let authorities = parse_certificates(&files.authorities).ok_or_else(not_a_list)?;
+        let verifiers = verifiers_for(&authorities, &provider).ok_or_else(not_a_list)?;
 
         let malformed = || must_replace(&certificate_name, "is not a PEM certificate");
         let chain = parse_certificates(&files.certificate).ok_or_else(malformed)?;
-        let expires_at = earliest_expiry(&chain).ok_or_else(malformed)?;
+        let chain_expires_at = earliest_expiry(&chain).ok_or_else(malformed)?;
         check(&chain, role, &verifiers)
             .map_err(|problem| must_replace(&certificate_name, &problem))?;
+        let authority_expires_at =
+            authority_expiry(&authorities, &chain, role, &provider).unwrap_or(chain_expires_at);
 
         let wrong_key = || must_replace(&key_name, "is not the certificate's PEM key");
         let key = PrivateKeyDer::from_pem_slice(&files.key).map_err(|_| wrong_key())?;
@@ -272,9 +355,14 @@ impl Configs {
             client: client_config(provider.clone(), verifiers.of_servers, own.clone()),
             server: server_config(provider.clone(), verifiers.of_clients, own.clone()),
             anonymous_server: anonymous_server_config(provider, own),
-            expires_at,
+            chain_expires_at,
+            authority_expires_at,
             files,
         })
+    }
+
+    fn expires_at(&self) -> SystemTime {
+        self.chain_expires_at.min(self.authority_expires_at)
     }
 }
 

@@ -32,6 +32,11 @@ struct Authority {
 
 impl Authority {
     fn new(name: &str) -> Self {
+        Self::expiring(name, SystemTime::now() + 3650 * DAY)
+    }
+
+    /// Returns an authority whose root expires at `expiry`.
+    fn expiring(name: &str, expiry: SystemTime) -> Self {
         let params = |level: &str| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, format!("{name} {level}"));
@@ -39,7 +44,10 @@ impl Authority {
             params
         };
         let key = || KeyPair::generate().unwrap();
-        let root = CertifiedIssuer::self_signed(params("root"), key()).unwrap();
+        let mut root = params("root");
+        let since_1970 = expiry.duration_since(SystemTime::UNIX_EPOCH).unwrap();
+        root.not_after = rcgen::date_time_ymd(1970, 1, 1) + since_1970;
+        let root = CertifiedIssuer::self_signed(root, key()).unwrap();
         Self { signer: CertifiedIssuer::signed_by(params("signer"), key(), &root).unwrap(), root }
     }
 
@@ -265,4 +273,20 @@ async fn bad_files_are_ignored_and_renewed_ones_are_used() {
     assert!(certificates.expires_at() > now + 8 * DAY);
     echo_service::echo(&echo_service::peers(new.tcp(Role::Node), &server.addr), "new").await;
     assert_denied(&*old.tcp(Role::Node), &server.addr, "another authority").await;
+}
+
+#[test]
+fn expiry_counts_the_own_authority_and_no_other() {
+    let now = SystemTime::now();
+    let own = Authority::expiring("same name", now + 20 * DAY);
+    let retired = Authority::expiring("same name", now + DAY);
+    let next = Authority::new("same name");
+    let dir = own.issue_named(Role::Node, Role::Node.dns_name(), now + 365 * DAY);
+    let all = [&retired, &own, &next].map(|authority| authority.root.pem()).concat();
+    fs::write(dir.path().join(CA_FILE), all).unwrap();
+
+    let certificates = Certificates::load(dir.path(), Role::Node).unwrap();
+    assert!((now + 19 * DAY..now + 21 * DAY).contains(&certificates.expires_at()));
+    let warning = certificates.expiry_warning().unwrap();
+    assert!(warning.contains("ca.crt, which expires in 19 days"), "{warning}");
 }

@@ -55,7 +55,7 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
         },
         Request::Reach(nodes) => Reply::Reached(reach(host, nodes).await),
         Request::Padded(_) => Reply::Noted,
-        Request::Remarks => Reply::Remarks(host.config.remarks.clone()),
+        Request::Remarks => Reply::Remarks((host.config.remarks)()),
         Request::Unreached => Reply::Unreached(handover::unreached(host).await),
         Request::Restoring { is_running } => {
             let until = is_running.then(|| tokio::time::Instant::now() + RESTORE_LEASE);

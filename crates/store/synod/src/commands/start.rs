@@ -2,6 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -114,7 +115,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     let mut ports = flags.gateway.bind(&config.listen)?;
     ports.memory = Some(memory.clone());
     let remarks = ports.remarks.clone();
-    config.remarks.clone_from(&remarks);
+    config.remarks = current_remarks(remarks.clone());
 
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
@@ -146,6 +147,11 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
         }
         never = ready => match never {},
     }
+}
+
+/// Returns the source of a node's remarks: the `lasting` ones, and one while its certificates expire soon.
+fn current_remarks(lasting: Vec<String>) -> Arc<dyn Fn() -> Vec<String> + Send + Sync> {
+    Arc::new(move || lasting.iter().cloned().chain(security::expiry_warning()).collect())
 }
 
 /// Says what to try next and what will not work, once the node at `addr` is ready and a read

@@ -323,6 +323,7 @@ fn node_with_certificates_is_ready_and_reports_their_expiry() {
     };
     wait_until("it is ready", || get("/ready") == "ok");
     wait_until("its survey succeeds", || get("/v1/status").contains("healthy: 1"));
+    assert!(get("/v1/status").contains("node 1 uses node/node.crt, which expires in 9 days"));
     let text = get("/metrics");
     let expiry = value_of(&text, "synod_certificate_expiry_timestamp_seconds").expect(&text);
     let days = (expiry - UNIX_EPOCH.elapsed().unwrap().as_secs_f64()) / 86_400.0;

@@ -22,7 +22,7 @@ use crate::{
     bench::assert_bench_ok,
     harness::{
         BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, assert_fails,
-        assert_ok, command, stderr, tempdir, wait_until,
+        assert_ok, command, stderr, tempdir, unwrapped, wait_until,
     },
 };
 
@@ -175,6 +175,28 @@ async fn gateway_needs_only_the_certificate_of_a_client() {
     site.spawn(&format!("{line} 127.0.0.1:0 --certs node"));
     let mut plain = Redis::connect(announced(&site.nodes[4].output())).await;
     assert!(plain.call("ping").await.starts_with("-ERR this port needs TLS"));
+}
+
+#[test]
+fn status_and_log_announce_an_expiry_until_the_renewal() {
+    let mut site = Site::new();
+    site.run_ok("cert create-node db1 --certs ca --to node --valid-for 31d");
+    site.spawn(&format!("start --listen {} --certs node", site.addr(1)));
+    site.run_ok("put k v --certs client");
+    let status = |site: &Site| unwrapped(&site.run("status --certs client"));
+    assert!(!status(&site).contains("expire"));
+
+    site.run_ok("cert create-node db1 --certs ca --to node --valid-for 29d");
+    let warning = "uses node/node.crt, which expires in 28 days: replace it with one from `synod";
+    site.nodes[0].wait_for_output(warning);
+    assert!(status(&site).contains(&format!("node 1 {warning}")), "{}", status(&site));
+
+    site.run_ok("cert create-node db1 --certs ca --to node");
+    wait_until("the warning ends", || !status(&site).contains("expire"));
+
+    site.run_ok("cert create-client --certs ca --to client --valid-for 5h");
+    let warning = "this process uses client/client.crt, which expires in 4 hours";
+    assert!(status(&site).contains(warning), "{}", status(&site));
 }
 
 #[test]
