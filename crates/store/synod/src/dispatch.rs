@@ -9,6 +9,7 @@ use clap::{ArgMatches, FromArgMatches};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
+    arguments,
     cli::{self, Cli, CliCommand},
     commands::{
         backup, cert, kv, load, lock, node, restore, serve, shard, shell, start, status,
@@ -64,7 +65,12 @@ pub fn main_with(parts: Parts) -> ExitCode {
 fn run(parts: &Parts) -> Result<(), CliError> {
     net::set_open_file_limit(net::raise_open_file_limit());
 
-    let matches = config::parse(cli::command_on(parts), std::env::args_os().collect())?;
+    let root = cli::command_on(parts);
+    let mut given = std::env::args_os();
+    let program = given.next();
+    let line = program.into_iter().chain(arguments::normalize(&root, given)).collect();
+    let matches = config::parse(root, line)?;
+
     let is_brief = matches.subcommand_name() != Some("serve");
     logging::init(is_brief).map_err(CliError::usage)?;
     // These commands serve requests or renew a lease, so they must never block on standard error.

@@ -88,7 +88,7 @@ pub(crate) fn pointer(command: &Command, error: &clap::Error) -> Option<String> 
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let word = word(ContextKind::InvalidSubcommand)?;
-            let advice = advise_command(command.get_name(), &word)?;
+            let advice = advise_command(command.get_name(), &word.to_ascii_lowercase())?;
             Some(format!("there is no command `{word}`: {advice}"))
         }
         ErrorKind::UnknownArgument => {

@@ -46,6 +46,7 @@ macro_rules! eprintln {
     };
 }
 
+mod arguments;
 mod cli;
 mod color;
 mod commands;
@@ -78,6 +79,7 @@ mod service;
 mod signals;
 mod store;
 mod supervisor;
+mod words;
 
 pub use self::gateway::MonitorFlags;
 pub use cli::command;

@@ -11,41 +11,9 @@ use rustyline::{
     validate::{ValidationContext, ValidationResult, Validator},
 };
 
+use crate::words::{SyntaxError, quote, split_commands};
+
 const MAX_HISTORY_ENTRIES: usize = 1000;
-
-/// Splits text into commands, and each command into words, as a POSIX shell does.
-///
-/// Returns `None` if the text ends inside quotes or with a backslash.
-pub(crate) fn split_commands(text: &str) -> Option<Vec<Vec<String>>> {
-    let mut pending = String::new();
-    let mut commands = Vec::new();
-    for line in text.split_inclusive('\n') {
-        if let Some(words) = add_line(&mut pending, line)
-            && !words.is_empty()
-        {
-            commands.push(words);
-        }
-    }
-    if pending.is_empty() { Some(commands) } else { None }
-}
-
-/// Appends a line to the incomplete command in `pending`. Returns the command's words once it is
-/// complete.
-pub(crate) fn add_line(pending: &mut String, line: &str) -> Option<Vec<String>> {
-    let text = line.lines().next().unwrap_or_default();
-    pending.push_str(text);
-    let words = shlex::split(pending);
-    if words.is_some() {
-        pending.clear();
-    } else if pending.strip_suffix('\\').and_then(shlex::split).is_some() {
-        // `shlex` would parse a line continuation between two spaces as an empty word.
-        pending.pop();
-    } else {
-        // The line ends inside quotes, so its line end is a part of the word.
-        pending.push_str(&line[text.len()..]);
-    }
-    words
-}
 
 pub(crate) struct LineEditor {
     editor: Editor<ShellHelper, FileHistory>,
@@ -118,8 +86,9 @@ impl Hinter for ShellHelper {
 impl Validator for ShellHelper {
     fn validate(&self, context: &mut ValidationContext<'_>) -> Result<ValidationResult> {
         match split_commands(context.input()) {
-            Some(_) => Ok(ValidationResult::Valid(None)),
-            None => Ok(ValidationResult::Incomplete),
+            Err(SyntaxError::Incomplete) => Ok(ValidationResult::Incomplete),
+            // The shell reports any other error.
+            _ => Ok(ValidationResult::Valid(None)),
         }
     }
 }
@@ -157,7 +126,6 @@ impl Completer for ShellHelper {
 /// Returns the second word of a history entry, quoted. In most commands that word is a key.
 fn key_in_history(cx: &Context<'_>, index: usize) -> Option<String> {
     let found = cx.history().get(index, SearchDirection::Forward).ok()??;
-    let words = shlex::split(&found.entry)?;
-    let quoted = shlex::try_quote(words.get(1)?).ok()?;
-    Some(quoted.into_owned())
+    let commands = split_commands(&found.entry).ok()?;
+    Some(quote(commands.first()?.get(1)?))
 }

@@ -91,6 +91,20 @@ pub(crate) enum KvCommand {
     },
 }
 
+impl KvCommand {
+    /// Returns the command's value if that is `-`, which on the command line means standard input.
+    pub(crate) fn dash_value(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Self::Put { pair, .. } | Self::Append(pair) | Self::Cas { pair, .. }
+                if pair.value == "-" =>
+            {
+                Some(&mut pair.value)
+            }
+            _ => None,
+        }
+    }
+}
+
 /// The flags of `synod get`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GetFlags {
@@ -141,15 +155,12 @@ pub(crate) async fn run(
     let store_addr = StoreAddr::find(flags, Need::Keys).await?;
     let mut client = store_addr.client(flags.timeout)?;
 
-    if let KvCommand::Put { pair, .. } | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } =
-        &mut command
-        && pair.value == "-"
-    {
+    if let Some(dash) = command.dash_value() {
         // One byte above the limit is enough for the value to be refused.
         let limit = datastore::MAX_VALUE as u64 + 1;
         let mut value = Vec::new();
         std::io::stdin().take(limit).read_to_end(&mut value)?;
-        pair.value = value.into();
+        *dash = value.into();
     }
 
     let result = execute(command, &mut client, &store_addr, flags.timeout, format).await;

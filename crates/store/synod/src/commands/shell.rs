@@ -28,9 +28,10 @@ use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{ClientFlags, Format, SHELL_CLUSTER},
-    line_editor::{LineEditor, add_line, split_commands},
+    line_editor::LineEditor,
     store::{Client, Need, StoreAddr},
     supervisor,
+    words::{Splitter, split_commands},
 };
 
 /// The size limit for a command in a script: enough for the largest value, quoted.
@@ -115,7 +116,7 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
 fn read_command() -> Result<String, CliError> {
     let mut text = String::new();
     let mut input = io::stdin().lock().take(MAX_COMMAND_BYTES as u64);
-    let mut pending = String::new();
+    let mut splitter = Splitter::default();
     loop {
         let line_start = text.len();
         // An I/O error would exit with 6 (not applied), although earlier commands were applied.
@@ -123,7 +124,7 @@ fn read_command() -> Result<String, CliError> {
         let length = input.read_line(&mut text).map_err(|error| {
             CliError::usage(format!("{error}: a script is text, so name binary keys with --base64"))
         })?;
-        if length == 0 || add_line(&mut pending, &text[line_start..]).is_some() {
+        if length == 0 || splitter.add_line(&text[line_start..]) {
             break;
         }
     }
@@ -220,9 +221,7 @@ impl Shell {
 
     /// Executes the commands in `text`, up to the first failure or `quit`.
     async fn execute_all(&mut self, text: &str) -> Result<ControlFlow<()>, CliError> {
-        let commands =
-            split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))?;
-        for words in commands {
+        for words in split_commands(text).map_err(CliError::usage)? {
             let start = Instant::now();
             match self.commands.parse(&words, self.format)? {
                 Action::Builtin(Builtin::Quit) => return Ok(Break(())),
@@ -303,5 +302,8 @@ Examples:
 The shell has every client command, without `synod` and --addr: `status`, `node list`. A transaction
 needs no `run`: txn 'if lock absent' 'put lock mine'.
 
-Quotes, backslashes and # work as in a POSIX shell. A line that begins with a space is not saved in
-the history.";
+A word is stored as you type it: put j {\"a\":1}. To include spaces or line ends, put the whole word
+in single quotes, or in double quotes, between which \\\" and \\\\ stand for \" and \\.
+
+A lone \\ at the end of a line continues the command. A line that begins with # is a comment, and one
+that begins with a space is not saved in the history.";

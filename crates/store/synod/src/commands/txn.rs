@@ -20,9 +20,9 @@ use crate::{
     error::{CliError, Exit},
     features::Feature,
     flags::{ClientFlags, Format},
-    line_editor::split_commands,
     output::{self, row},
     store::{self, Need, StoreAddr},
+    words::split_commands,
 };
 
 /// The arguments of `synod txn`.
@@ -74,12 +74,14 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
 
     match &flags.command {
         TxnCommand::Run { steps, file } => {
-            let text = match file.as_ref().filter(|file| file.as_os_str() != "-") {
-                Some(file) => std::fs::read_to_string(file).context(file.display().to_string())?,
-                None if steps.is_empty() => std::io::read_to_string(std::io::stdin())?,
-                None => steps.join("\n"),
+            let texts = match file.as_ref().filter(|file| file.as_os_str() != "-") {
+                Some(file) => {
+                    vec![std::fs::read_to_string(file).context(file.display().to_string())?]
+                }
+                None if steps.is_empty() => vec![std::io::read_to_string(std::io::stdin())?],
+                None => steps.clone(),
             };
-            let result = execute(&mut store, &text, format).await;
+            let result = execute(&mut store, &texts, format).await;
             // The participants keep their locks until they learn the decision.
             client.drain().await;
             result
@@ -92,14 +94,14 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
     }
 }
 
-/// Runs the transaction that `text` describes, one step per line, and prints its results.
+/// Runs the transaction that `texts` describe, one step per line, and prints its results.
 pub(crate) async fn execute(
     store: &mut store::Client,
-    text: &str,
+    texts: &[String],
     format: Format,
 ) -> Result<(), CliError> {
     let client = store.require(Feature::Transactions).await?.txn2pc().clone();
-    let script = &Script::parse(text)?;
+    let script = &Script::parse(texts)?;
     let mut ops = script.then_ops.iter().chain(script.else_ops.iter().flatten());
     if ops.any(|(_, op)| matches!(op, Op::Expire(_))) {
         store.require(Feature::Expiry).await?;
@@ -349,10 +351,17 @@ fn parse_number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
 }
 
 impl Script {
-    /// Parses a script with one step per line. Fails at the first invalid line.
-    fn parse(text: &str) -> Result<Self, CliError> {
+    /// Parses texts with one step per line. Fails at the first invalid line.
+    fn parse(texts: &[String]) -> Result<Self, CliError> {
+        // Each text is split by itself, so that an open quote does not take the next argument in.
+        let mut lines = Vec::new();
+        for text in texts {
+            lines.extend(split_commands(text).map_err(CliError::usage)?);
+        }
+
         let mut script = Self::default();
-        for line in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
+        for mut line in lines {
+            lower_keywords(&mut line);
             let words: Vec<&str> = line.iter().map(String::as_str).collect();
             script
                 .add_line(&words)
@@ -388,6 +397,16 @@ impl Script {
             }
         }
         Ok(())
+    }
+}
+
+/// Puts the keywords of a step into small letters, and leaves its key and its value as they are.
+fn lower_keywords(words: &mut [String]) {
+    words[0].make_ascii_lowercase();
+    if let [step, _key, keyword, ..] = words
+        && (step == "if" || (step == "expire" && keyword.eq_ignore_ascii_case("never")))
+    {
+        keyword.make_ascii_lowercase();
     }
 }
 
@@ -442,6 +461,8 @@ expire KEY DURATION or expire KEY never (after the key's put, which removes a de
 token KEY TOKEN (store a fencing token; abort if the key holds a larger one).
 
 Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent.
+
+Words and quotes are those of `synod help shell`.
 
 The keys may be in different shards. If a condition fails and there is no else branch, the
 command exits with 4 (not applied).";

@@ -17,7 +17,7 @@ fn script_stops_at_first_failure() {
     assert_ok(&script(
         "# it's a script\nput 'a b' \"one\ntwo\"\n\nmset k - \\\n l -2\nquit\nput k 9",
     ));
-    assert_eq!(assert_ok(&script("get a\\ b\nmget k l")), "one\ntwo\nk\t-\nl\t-2");
+    assert_eq!(assert_ok(&script("get 'a b'\nmget k l")), "one\ntwo\nk\t-\nl\t-2");
 
     for (line, value) in [("shell", "2"), ("shell --keep-going", "3")] {
         assert_fails(
@@ -49,7 +49,7 @@ fn script_stops_at_first_failure() {
     assert_fails(&cut_short, EXIT_UNKNOWN, "stopped after line 1");
 
     store.wait_for_status("healthy");
-    let json = json_lines(&assert_ok(&script("output json\nget k\n\\status\n")));
+    let json = json_lines(&assert_ok(&script("output json\nget k\nstatus\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");
 
     let help = stderr(&script("help\nhelp put\n"));
@@ -133,21 +133,68 @@ fn ctrl_c_ends_locked_command_and_shell_goes_on() {
 }
 
 #[test]
-fn quoted_values_arrive_unchanged() {
+fn values_arrive_as_typed() {
     let store = TestCluster::one_node();
     let mut shell = BackgroundProcess::start(&mut store.command("shell -o json"));
     // Guards against quadratic parsing, which would take minutes for this many lines.
     let long = "\n".repeat(8000);
     for (typed, value) in [
         ("''", ""),
-        ("\t a#1 # comment", "a#1"),
-        (r#"'c "d"'"\"\q""#, r#"c "d""\q"#),
+        ("\t a#1 ", "a#1"),
+        ("#fff", "#fff"),
+        (r#"{"a":1}"#, r#"{"a":1}"#),
+        ("it's", "it's"),
+        (r"C:\new\\$dir", r"C:\new\\$dir"),
+        (r#"'c "d" \q'"#, r#"c "d" \q"#),
+        (r#""it's \"\\""#, r#"it's "\"#),
         ("'a\r\nb\\\nc'\r", "a\r\nb\\\nc"),
         (&format!("'{long}'"), &long),
     ] {
         shell.send_input(&format!("put k {typed}\nget k\n"));
         shell.wait_for_output(&format!(r#""value":{}"#, serde_json::json!(value)));
     }
+}
+
+#[test]
+fn unclear_words_are_refused() {
+    let store = TestCluster::one_node();
+    for (text, message) in [
+        (r#"put k "a":1"#, "text follows a closing quote"),
+        ("put k 'it''s'", "text follows a closing quote"),
+        (r#"put k "\\host\share""#, "use single quotes"),
+        // The lines of a refused value must not run as commands.
+        ("put k \"\\q\nput k inner\n\"", "use single quotes"),
+        ("put k C:\\\nquit", "ends with a backslash"),
+        (r"put k\ v", "ends with a backslash"),
+        ("put k issue #12", "one word too many"),
+        ("mset k v # comment", "give a comment its own line"),
+        ("scan --prefix='k'", "in place of the ="),
+        ("put k - --timeout 30s", "the value - needs"),
+        (r#"txn 'put k "a' 'put l b"'"#, "a quote is not closed"),
+    ] {
+        assert_fails(&store.run_with_stdin("shell --keep-going", text), EXIT_USAGE, message);
+    }
+    assert_eq!(store.run_ok("scan"), "");
+}
+
+#[test]
+fn commands_work_in_capitals_and_after_the_address() {
+    let store = TestCluster::one_node();
+    let script = r#"SET Key Value
+        TXN 'IF Key IS Value' 'PUT GET {"A":1}' 'EXPIRE GET NEVER'
+        Node LIST
+        HELP PUT
+        QUIT"#;
+    assert_ok(&store.run_with_stdin("SHELL", script));
+
+    let addr = store.client_addr();
+    let run = |line: &str| command(line).output().unwrap();
+    assert_eq!(assert_ok(&run(&format!("--addr {addr} GET Key"))), "Value");
+    let line = format!("-o plain --timeout=1m --addr {addr} get GET");
+    assert_eq!(assert_ok(&run(&line)), r#"{"A":1}"#);
+    assert_ok(&run(&format!("--addr={addr} node list")));
+    assert_ok(&run(&format!("--addr {addr} help get")));
+    assert_fails(&run(&format!("--addr {addr} KEYS")), EXIT_USAGE, "use `synod scan`");
 }
 
 #[test]

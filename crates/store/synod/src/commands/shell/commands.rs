@@ -1,5 +1,7 @@
 //! The commands at the prompt: those of the program, and a few of the shell's own.
 
+use std::ffi::OsString;
+
 use clap::{
     ArgMatches, Command, FromArgMatches, Subcommand,
     error::{ContextKind, ErrorKind},
@@ -7,6 +9,7 @@ use clap::{
 };
 
 use crate::{
+    arguments,
     commands::kv::KvCommand,
     error::{CliError, Exit},
     flags::{Format, value_name},
@@ -25,6 +28,7 @@ pub(super) enum Builtin {
     /// Change the output format.
     Output {
         /// Use this format from now on.
+        #[arg(ignore_case = true)]
         format: Format,
     },
     /// Exit the shell, as Ctrl-D does.
@@ -38,7 +42,7 @@ pub(super) enum Action {
     /// Reads or writes keys with the shell's client.
     KeyValue(KvCommand, Format),
     /// Runs these steps as a transaction, with the shell's client.
-    Txn(String),
+    Txn(Vec<String>),
     /// Runs `synod` with these arguments.
     Program(Vec<String>),
     /// Prints this help.
@@ -95,11 +99,15 @@ impl Commands {
             [first, rest @ ..] if first == "synod" || first == program => rest,
             _ => words,
         };
+        let normal = arguments::normalize(&self.0, words.iter().map(OsString::from));
+        let words: Vec<String> = normal.iter().map(|word| word.display().to_string()).collect();
+        let words = words.as_slice();
+
         if let [command, steps @ ..] = words
             && command == "txn"
             && steps.first().is_some_and(|step| step.contains(char::is_whitespace))
         {
-            return Ok(Action::Txn(steps.join("\n")));
+            return Ok(Action::Txn(steps.to_vec()));
         }
 
         let name = words.iter().find(|word| self.0.find_subcommand(word).is_some());
@@ -153,6 +161,14 @@ fn action(matches: &ArgMatches, words: &[String], format: Format) -> Result<Acti
 
     // The shell's client serves only keys, and only with the shell's own settings.
     if !KvCommand::has_subcommand(name) || ["addr", "timeout", "config"].into_iter().any(is_given) {
+        // Here a dash is a value, but the child would store its standard input instead.
+        if KvCommand::has_subcommand(name)
+            && KvCommand::from_arg_matches(matches)?.dash_value().is_some()
+        {
+            let message = "the value - needs the shell's own --addr, --timeout and --config";
+            return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+        }
+
         let mut arguments = words.to_vec();
         if !is_given("output") {
             arguments.insert(0, format!("--output={}", value_name(&format)));
