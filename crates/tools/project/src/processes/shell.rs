@@ -72,6 +72,20 @@ struct Shell<'a, Q: Request> {
     running: JoinSet<Finished<Q>>,
 }
 
+/// Returns the words of `line`. Refuses it if a value would lose a quote, a backslash or a `#`.
+fn split_words(line: &str) -> Result<Vec<String>> {
+    let words = shlex::split(line).context("a quote is not closed")?;
+    let is_comment = line.trim_start().starts_with('#');
+    let has_lost_hash = line.matches('#').count() > words.concat().matches('#').count();
+    // The `;` that ends a step of a transaction may follow a closing quote.
+    let has_changed_word = words.iter().any(|word| !line.contains(word.trim_end_matches(';')));
+    anyhow::ensure!(
+        is_comment || !(has_lost_hash || has_changed_word),
+        "a word would not be taken as you typed it: put the whole word in single quotes"
+    );
+    Ok(words)
+}
+
 /// Starts the servers, and takes commands until the input ends.
 pub(super) async fn run<Q: Request + Clone + Sync>(
     program: &Program<Q>,
@@ -122,7 +136,7 @@ impl<Q: Request + Clone + Sync> Shell<'_, Q> {
     }
 
     async fn run_line(&mut self, line: &str) -> Result<()> {
-        let words = shlex::split(line).context("a quote is not closed")?;
+        let words = split_words(line)?;
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         match words[..] {
             [] => {}

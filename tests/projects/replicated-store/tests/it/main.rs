@@ -90,6 +90,8 @@ fn real_processes_keep_a_value_through_kills() {
 fn shell_refuses_wrong_commands_and_goes_on() {
     let mut shell = Shell::start("solution");
     shell.expect("put greeting", "error: that is no command");
+    shell.expect(r#"put j {"a":1}"#, "error: a word would not be taken as you typed it");
+    shell.expect("put issue number #12", "error: a word would not be taken as you typed it");
     shell.expect("kill 7", "error: there is no server n7");
     shell.expect("start 1", "error: n1 is running");
     shell.quit();
