@@ -1,12 +1,15 @@
 //! Addresses as people write them in flags and settings.
 
-use std::{collections::BTreeMap, str::FromStr};
+use std::{collections::BTreeMap, net::Ipv6Addr, str::FromStr};
 
 use protocol::NodeId;
 
 use crate::Addr;
 
-/// The address of one node: `127.0.0.1:7100`.
+/// The port of a node whose address names none.
+pub const DEFAULT_PORT: u16 = 7001;
+
+/// The address of one node: `127.0.0.1:7100`, or `db1` for the [`DEFAULT_PORT`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort(pub Addr);
 
@@ -14,14 +17,67 @@ impl FromStr for HostPort {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        Ok(Self(text.parse::<OptionalPort>()?.or_port(DEFAULT_PORT)))
+    }
+}
+
+/// An address whose default port depends on other settings: `db1:6380`, or `db1`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OptionalPort {
+    /// The name or the IP address, as it is written before `:PORT`.
+    pub host: String,
+    /// The port, if one was given.
+    pub port: Option<u16>,
+}
+
+impl OptionalPort {
+    /// Returns the address, with the port `default` unless it has one.
+    #[must_use]
+    pub fn or_port(&self, default: u16) -> Addr {
+        format!("{}:{}", self.host, self.port.unwrap_or(default)).into()
+    }
+
+    /// Returns the address, with the port of `other` unless it has one.
+    #[must_use]
+    pub fn or_port_of(&self, other: &Addr) -> Addr {
+        let port = other.as_str().parse().ok().and_then(|other: Self| other.port);
+        self.or_port(port.unwrap_or(DEFAULT_PORT))
+    }
+}
+
+impl FromStr for OptionalPort {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        let is_host = |host: &str| !host.is_empty() && !host.contains(['=', '/', ',', ' ']);
-        match text.rsplit_once(':') {
-            Some((host, port)) if is_host(host) && port.parse::<u16>().is_ok() => {
-                Ok(Self(Addr::from(text)))
-            }
-            _ => Err(format!("invalid address {text:?}: expected HOST:PORT")),
+        if let Some((host, port)) = text.rsplit_once(':')
+            && is_host(host)
+            && let Ok(port) = port.parse()
+        {
+            return Ok(Self { host: host.to_owned(), port: Some(port) });
         }
+
+        // A number alone is meant as a port, but the system would take it for an IPv4 address.
+        let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
+        if !is_host(text) || is_number {
+            return Err(format!("invalid address {text:?}: expected HOST or HOST:PORT"));
+        }
+        let needs_brackets = text.contains(':') && !text.starts_with('[');
+        let host = if needs_brackets { format!("[{text}]") } else { text.to_owned() };
+        Ok(Self { host, port: None })
+    }
+}
+
+/// Returns whether `text` can be a name, or an IP address with or without brackets.
+fn is_host(text: &str) -> bool {
+    if !text.contains(':') {
+        return !text.is_empty() && !text.contains(['=', '/', ',', ' ']);
+    }
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    // A link-local address ends with its interface, as in `fe80::1%2`.
+    match bare.split_once('%') {
+        Some((ip, interface)) => ip.parse::<Ipv6Addr>().is_ok() && !interface.contains(':'),
+        None => bare.parse::<Ipv6Addr>().is_ok(),
     }
 }
 

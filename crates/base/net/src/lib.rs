@@ -106,7 +106,7 @@ mod shutdown;
 #[cfg(feature = "tls")]
 pub mod tls;
 
-pub use addresses::{HostPort, NodeAddrs, ParseAddrsError};
+pub use addresses::{DEFAULT_PORT, HostPort, NodeAddrs, OptionalPort, ParseAddrsError};
 pub use admission::{raise_open_file_limit, set_open_file_limit};
 pub use cluster::{IdentityError, Parent, check_addresses, learn_cluster};
 pub use counters::Counters;

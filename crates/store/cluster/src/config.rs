@@ -104,6 +104,9 @@ impl Config {
                 "no other node can reach a wildcard address: give --advertise this machine's name",
             );
         }
+        if self.advertise.as_ref().is_some_and(|addr| addr.as_str().ends_with(":0")) {
+            return invalid("--advertise has no port: give it or --listen one");
+        }
         if self.join.iter().any(is_wildcard) {
             return invalid(
                 "--join has a wildcard address: list the names at which the nodes reach each other",

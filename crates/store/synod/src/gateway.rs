@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 use cluster::DEFAULT_ADDR;
 use gateway::{Config, Gateway, Limits, Monitor, Store, users::Users};
-use net::{Addr, HostPort};
+use net::{Addr, DEFAULT_PORT, OptionalPort};
 use paxosrsm::memory::MemoryLimit;
 use protocol::ClusterId;
 use wal::OpenError;
@@ -21,12 +21,10 @@ use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{Format, parse_cluster, parse_duration},
-    memory, monitor, security,
+    logging, memory, monitor, security,
     signals::Signals,
 };
 
-/// The default port of a node.
-const DEFAULT_NODE_PORT: u16 = 7001;
 /// The default port of Redis. It moves with the node's port: a node on 7002 has 6380.
 const DEFAULT_REDIS_PORT: u16 = 6379;
 /// The default port of HTTP. It moves with the node's port too.
@@ -34,12 +32,13 @@ const DEFAULT_HTTP_PORT: u16 = 8080;
 
 /// An address, or `off`.
 #[derive(Clone)]
-pub(crate) struct Port(Option<Addr>);
+pub(crate) struct Port(Option<OptionalPort>);
 
 impl Port {
-    /// Opens the port, unless it is `off`.
-    fn bind(&self) -> Result<Option<TcpListener>, CliError> {
-        let Some(addr) = &self.0 else { return Ok(None) };
+    /// Opens the port, unless it is `off`. An address without a port gets `default`.
+    fn bind(&self, default: u16) -> Result<Option<TcpListener>, CliError> {
+        let Some(given) = &self.0 else { return Ok(None) };
+        let addr = &given.or_port(default);
         security::check_listen(addr)?;
         let listener = TcpListener::bind(addr.as_str()).map_err(OpenError::listen(addr))?;
         Ok(Some(listener))
@@ -53,7 +52,7 @@ impl FromStr for Port {
         if text == "off" {
             return Ok(Self(None));
         }
-        let HostPort(addr) = text.parse().map_err(|expected| format!("{expected} or off"))?;
+        let addr = text.parse().map_err(|expected| format!("{expected} or off"))?;
         Ok(Self(Some(addr)))
     }
 }
@@ -116,13 +115,19 @@ impl GatewayFlags {
     /// Opens the ports of a node that listens on `listen`. It does without a default one that is taken.
     pub(crate) fn bind(&self, listen: &Addr) -> Result<Ports, CliError> {
         let mut ports = Ports::new(self.users.as_ref())?;
+        let listen: OptionalPort = listen.as_str().parse().map_err(CliError::usage)?;
+        let node_port = listen.port.unwrap_or(DEFAULT_PORT);
+        let redis_port = moved_port(DEFAULT_REDIS_PORT, node_port);
+        let http_port = moved_port(DEFAULT_HTTP_PORT, node_port);
+
+        // Next to a node on a very high or low port, the moved port may not exist.
         ports.redis = match &self.redis {
-            Some(port) => port.bind()?,
-            None => ports.bind_default("Redis", DEFAULT_REDIS_PORT, listen),
+            Some(port) => port.bind(redis_port.try_into().unwrap_or(DEFAULT_REDIS_PORT))?,
+            None => ports.bind_default("Redis", &listen.host, redis_port),
         };
         ports.http = match &self.http {
-            Some(port) => port.bind()?,
-            None => ports.bind_default("HTTP", DEFAULT_HTTP_PORT, listen),
+            Some(port) => port.bind(http_port.try_into().unwrap_or(DEFAULT_HTTP_PORT))?,
+            None => ports.bind_default("HTTP", &listen.host, http_port),
         };
         Ok(ports)
     }
@@ -142,10 +147,19 @@ impl MonitorFlags {
     /// Opens the port, if one is asked for.
     pub(crate) fn bind(&self) -> Result<Ports, CliError> {
         let http = match &self.http {
-            Some(port) => port.bind()?,
+            Some(port) => port.bind(DEFAULT_HTTP_PORT)?,
             None => None,
         };
         Ok(Ports { http, ..Ports::new(self.users.as_ref())? })
+    }
+}
+
+/// Returns the port that takes the place of `default` beside a node on `node_port`.
+fn moved_port(default: u16, node_port: u16) -> i32 {
+    match node_port {
+        // The system chooses the node's port, and so it chooses this port too.
+        0 => 0,
+        _ => i32::from(node_port) + i32::from(default) - i32::from(DEFAULT_PORT),
     }
 }
 
@@ -171,17 +185,8 @@ impl Ports {
         Ok(Self { redis: None, http: None, users, memory: None, remarks: Vec::new() })
     }
 
-    /// Opens the default port of `protocol` for a node that listens on `listen`. If that fails,
-    /// adds a remark.
-    fn bind_default(&mut self, protocol: &str, default: u16, listen: &Addr) -> Option<TcpListener> {
-        let (host, node_port) =
-            listen.as_str().rsplit_once(':').expect("it was parsed as HOST:PORT");
-        let port = match node_port.parse().unwrap_or(0) {
-            // The system chooses the node's port, and so it chooses this port too.
-            0 => 0,
-            node_port => node_port + i32::from(default) - i32::from(DEFAULT_NODE_PORT),
-        };
-
+    /// Opens the default port of `protocol`. If that fails, adds a remark.
+    fn bind_default(&mut self, protocol: &str, host: &str, port: i32) -> Option<TcpListener> {
         let addr = format!("{host}:{port}");
         match TcpListener::bind(&addr) {
             Ok(listener) => Some(listener),
@@ -213,6 +218,10 @@ impl Ports {
             if let Some(listener) = listener {
                 eprintln!("{name} is at {scheme}{tls}://{}", listener.local_addr()?);
             }
+        }
+        if let Some(listener) = &http {
+            let addr = local_addr(&listener.local_addr()?.to_string());
+            eprintln!("the console is at http{tls}://{addr}/");
         }
         if users.admits_nobody() {
             let hint = "for Redis and HTTP, run `synod user add` and start again with --users";
@@ -249,6 +258,7 @@ pub(crate) async fn serve(flags: &ServeFlags, format: Format) -> Result<(), CliE
     let nodes = flags.addr.clone().unwrap_or_default().addrs();
     let addrs = nodes.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
     let store = Store::new(security::network(), addrs).with_cluster(flags.cluster);
+    logging::introduce(None);
     let gateway = ports.start(Some(store), monitor::of_gateway(nodes))?;
     signals.announce(&addr, format)?;
 

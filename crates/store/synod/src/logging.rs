@@ -6,6 +6,7 @@
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     io::{self, Write},
+    path::Path,
     sync::{
         OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -53,6 +54,15 @@ pub(crate) fn init(is_brief: bool) -> Result<(), String> {
         .with_writer(|| EventWriter);
     tracing_subscriber::registry().with(log).with(filter).init();
     Ok(())
+}
+
+/// Writes the first line of a server: its version, and its `data` directory if it has one.
+pub(crate) fn introduce(data: Option<&Path>) {
+    let version = env!("CARGO_PKG_VERSION");
+    let Some(data) = data else { return eprintln!("this is synod {version}") };
+    // The reader of a service's log does not know its working directory.
+    let data = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
+    eprintln!("this is synod {version}, with its data in {}", data.display());
 }
 
 /// Queues all later lines, so that [`write_line`] never blocks. Call [`flush`] before exiting.

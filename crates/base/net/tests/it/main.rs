@@ -2,6 +2,7 @@
 
 #![allow(unreachable_pub, reason = "modules of one test binary; nothing is reachable from outside")]
 
+mod addresses;
 mod admission;
 mod broken_networks;
 mod budget;

@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, io, net::SocketAddr, path::PathBuf, time::Durat
 use ::gateway::{Monitor, monitor::LocalNode};
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
-use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
+use net::{Addr, DEFAULT_PORT, HostPort, IdentityError, NodeAddrs, OptionalPort, RunningNode};
 use paxosrsm::{
     Builder, MultiPaxos, Server, consensus::UndecodableCommand, wal::storage::NodeStorage,
 };
@@ -29,6 +29,7 @@ use crate::{
     flags::{Format, parse_size},
     gateway::{self, MonitorFlags},
     group_dirs::{DAMAGED_REPLICA_HINT, GroupDirs},
+    logging,
     memory::MemoryFlag,
     monitor,
     parts::{Parts, ReplicatedLayer},
@@ -101,7 +102,7 @@ pub(crate) struct ReplicaFlags {
     peers: NodeAddrs,
     /// Listen on this address instead of the node's own one in --peers, for example 0.0.0.0:7001.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
-    listen: Option<HostPort>,
+    listen: Option<OptionalPort>,
     #[command(flatten)]
     node: NodeFlags,
     /// Take a snapshot whenever the commands since the last one reach this size.
@@ -139,7 +140,7 @@ pub(crate) struct ShardFlags {
 pub(crate) struct ViewFlags {
     /// Listen on this address: HOST:PORT.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
-    listen: HostPort,
+    listen: OptionalPort,
     #[command(flatten)]
     node: NodeFlags,
 }
@@ -155,10 +156,10 @@ pub(crate) struct PbFlags {
     view: HostPort,
     /// Listen on this address: HOST:PORT.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:0")]
-    listen: HostPort,
+    listen: OptionalPort,
     /// Advertise this address to peers and clients. Required when listening on 0.0.0.0 or ::.
     #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
-    advertise: Option<HostPort>,
+    advertise: Option<OptionalPort>,
     /// Sync every write to the data directory before replying.
     #[arg(long, env = "SYNOD_DURABLE", value_parser = FalseyValueParser::new())]
     durable: bool,
@@ -380,6 +381,7 @@ impl NodeFlags {
         let signals = Signals::install(Some(role.id.0))?;
         let addr = gateway::local_addr(server.addr.as_str());
         let monitor = role.monitor(addr, self.data.clone().unwrap_or_default());
+        logging::introduce(self.data.as_deref());
         let _gateway = self.monitor.bind()?.start(None, monitor)?;
         signals.announce(server.addr.as_str(), format)?;
 
@@ -470,7 +472,8 @@ impl ReplicaFlags {
         let memory = self.memory.limit()?;
         let id = NodeId(self.id);
         let engine = self.engine(service)?.tuning(paxos::Tuning::for_memory((memory.bytes)()));
-        let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
+        let own = &self.peers.0[&id];
+        let listen = &self.listen.as_ref().map_or(own.clone(), |listen| listen.or_port_of(own));
 
         let role = Role { id, service, groups, quota_bytes: self.quota };
         let (node, storages) = if role.groups.is_empty() {
@@ -561,7 +564,7 @@ async fn run_locks(flags: &LocksFlags, parts: &Parts, format: Format) -> Result<
 
 async fn run_view(flags: &ViewFlags, parts: &Parts, format: Format) -> Result<(), CliError> {
     let me = SERVICE_NODE;
-    let addr = flags.listen.0.clone();
+    let addr = flags.listen.or_port(DEFAULT_PORT);
     let role = Role::single(me, Service::Viewservice);
     let (node, storage) = flags.node.open(role, &addr, parts).await?;
     let options =
@@ -571,19 +574,31 @@ async fn run_view(flags: &ViewFlags, parts: &Parts, format: Format) -> Result<()
 }
 
 impl PbFlags {
+    fn listen(&self) -> Addr {
+        self.listen.or_port(DEFAULT_PORT)
+    }
+
+    /// Returns `--advertise`, with the port of `--listen` unless it has one.
+    fn advertised(&self) -> Option<Addr> {
+        Some(self.advertise.as_ref()?.or_port_of(&self.listen()))
+    }
+
     /// Fails unless the peers can reach the address that the server advertises.
     fn check_advertised(&self) -> Result<(), CliError> {
-        let advertised = self.advertise.as_ref().unwrap_or(&self.listen).0.as_str();
-        if let Ok(addr) = advertised.parse::<SocketAddr>()
+        let advertised = self.advertised().unwrap_or_else(|| self.listen());
+        if let Ok(addr) = advertised.as_str().parse::<SocketAddr>()
             && addr.ip().to_canonical().is_unspecified()
         {
             return Err(CliError::usage(format!(
                 "peers cannot reach {advertised}: set --advertise"
             )));
         }
+        if self.advertise.is_some() && advertised.as_str().ends_with(":0") {
+            return Err(CliError::usage("--advertise has no port: give it or --listen one"));
+        }
         if self.advertise.is_none() {
             let hint = "set --listen and --advertise";
-            security::check_reachable(&self.listen.0, &[&self.view.0], hint)?;
+            security::check_reachable(&self.listen(), &[&self.view.0], hint)?;
         }
         Ok(())
     }
@@ -596,21 +611,21 @@ async fn run_pb(flags: &PbFlags, parts: &Parts, format: Format) -> Result<(), Cl
 
     let (durable, storage) = if flags.durable {
         let role = Role::single(id, Service::Pbservice);
-        let (durable, storage) = node.open(role, &flags.listen.0, parts).await?;
+        let (durable, storage) = node.open(role, &flags.listen(), parts).await?;
         (Some(durable), storage)
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
     } else {
-        security::check_listen(&flags.listen.0)?;
+        security::check_listen(&flags.listen())?;
         eprintln!("server {} keeps its data in memory only", id.0);
         let seed = u64::from(std::process::id()) << 16 | u64::from(id.0);
         (None, NodeStorage::in_memory(seed))
     };
 
-    let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
+    let advertise = flags.advertised().map_or(String::new(), |addr| addr.to_string());
     let options = pbservice::server::NodeOptions {
         network: security::network(),
-        addr: flags.listen.0.clone(),
+        addr: flags.listen(),
         view_addr: flags.view.0.clone(),
         storage,
     };

@@ -12,7 +12,7 @@ use cluster::{
     Client, Config, DEFAULT_ADDR, Node, NodeError,
     probe::{Hosted, Prober},
 };
-use net::{Addr, HostPort};
+use net::{Addr, DEFAULT_PORT, HostPort, OptionalPort};
 use paxosrsm::memory::MemoryLimit;
 use protocol::ClusterId;
 use wal::OpenError;
@@ -23,6 +23,7 @@ use crate::{
     flags::{Format, parse_cluster, parse_duration, parse_size},
     gateway::{GatewayFlags, local_addr},
     loading::LoadGuard,
+    logging,
     memory::MemoryFlag,
     monitor, security,
     signals::Signals,
@@ -36,7 +37,7 @@ const READY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct StartFlags {
     /// Listen on this address, for clients and for the other nodes.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = DEFAULT_ADDR)]
-    listen: HostPort,
+    listen: OptionalPort,
     /// Join the cluster of these nodes or, if all of them are new and this is one, found it.
     #[arg(long, env = "SYNOD_JOIN", value_name = "ADDR,...", value_delimiter = ',')]
     join: Vec<HostPort>,
@@ -49,7 +50,7 @@ pub(crate) struct StartFlags {
     /// Advertise this address to the others [default: --listen or, if that is 0.0.0.0 or [::], the
     /// node's own one in --join].
     #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
-    advertise: Option<HostPort>,
+    advertise: Option<OptionalPort>,
     /// Run alone, and admit no other nodes. Without this or --join, the node must be on loopback.
     #[arg(long, env = "SYNOD_SINGLE_NODE", value_parser = FalseyValueParser::new())]
     single_node: bool,
@@ -83,9 +84,10 @@ pub(crate) struct StartFlags {
 
 impl StartFlags {
     fn config(&self, memory: &MemoryLimit) -> Config {
+        let listen = self.listen.or_port(DEFAULT_PORT);
         Config {
-            listen: self.listen.0.clone(),
-            advertise: self.advertise.clone().map(|addr| addr.0),
+            listen: listen.clone(),
+            advertise: self.advertise.as_ref().map(|addr| addr.or_port_of(&listen)),
             join: self.join.iter().map(|addr| addr.0.clone()).collect(),
             cluster: self.cluster,
             is_single_node: self.single_node,
@@ -130,6 +132,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
         data: flags.data.clone(),
         quota_bytes: flags.quota,
     });
+    logging::introduce(Some(&flags.data));
     let gateway = ports.start(Some(Store::new(security::network(), addr.as_str())), monitor)?;
     signals.announce(node.addr(), format)?;
 

@@ -2,14 +2,15 @@
 
 use std::{net::TcpStream, time::Instant};
 
-use process_cluster::Topology;
+use process_cluster::{Topology, free_addresses};
 use protocol::{Gid, NodeId};
 
 use crate::{
     bench::assert_bench_ok,
     harness::{
-        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT, TestCluster, assert_fails,
-        assert_not_serving, assert_ok, command, run,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT,
+        TestCluster, assert_fails, assert_not_serving, assert_ok, command, lacks_linux, run,
+        tempdir,
     },
     sharded::{join_flags, start_two_groups},
 };
@@ -75,4 +76,46 @@ fn unreachable_default_address_says_how_to_start_a_store() {
         assert_fails(&run(&format!("{line} --timeout 50ms")), EXIT_ENVIRONMENT, hint);
     }
     assert_not_serving(&run("status"), hint);
+}
+
+#[test]
+fn missing_ports_have_their_defaults_and_the_log_names_them() {
+    if lacks_linux("a loopback host other than 127.0.0.1") {
+        return;
+    }
+    // The node has a loopback host of its own, so no other test can take its ports.
+    let addrs = free_addresses([1]).unwrap();
+    let (host, _) = addrs.0[&NodeId(1)].as_str().split_once(':').unwrap();
+    if [7001, 6379, 8080].iter().any(|port| TcpStream::connect((host, *port)).is_ok()) {
+        return simulator::report_skipped("something listens on a default port of all hosts");
+    }
+
+    let dir = tempdir();
+    let flags =
+        ["listen", "advertise", "join", "redis", "http"].map(|flag| format!("--{flag} {host}"));
+    let line = format!("start {}", flags.join(" "));
+    let mut node = BackgroundProcess::start(command(&line).current_dir(&dir));
+    let data = dir.path().canonicalize().unwrap().join("synod-data");
+    for text in [
+        format!("synod {}, with its data in {}\n", env!("CARGO_PKG_VERSION"), data.display()),
+        format!("Redis is at redis://{host}:6379\n"),
+        format!("the console is at http://{host}:8080/\n"),
+        format!("is listening on {host}:7001\n"),
+    ] {
+        node.wait_for_output(&text);
+    }
+    assert_ok(&run(&format!("put k v --addr {host}")));
+    assert_eq!(assert_ok(&run(&format!("get k --addr 1={host}"))), "v");
+}
+
+#[test]
+fn advertised_host_gets_the_port_on_which_the_node_listens() {
+    let dir = tempdir();
+    let addrs = free_addresses([1]).unwrap();
+    let addr = addrs.0[&NodeId(1)].as_str();
+    let (host, _) = addr.split_once(':').unwrap();
+    let line = format!("start --listen {addr} --advertise {host}");
+    let mut node = BackgroundProcess::start(command(&line).current_dir(&dir));
+    node.wait_for_output("the store is ready");
+    assert!(assert_ok(&run(&format!("node list --addr {addr}"))).contains(addr));
 }

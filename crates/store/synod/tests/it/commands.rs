@@ -114,7 +114,8 @@ fn version_and_completions_need_no_store() {
 fn invalid_command_lines_are_usage_errors() {
     for (line, message) in [
         ("--nonsense", "--nonsense"),
-        ("get k --addr nowhere", "nowhere"),
+        ("get k --addr db1:port", "db1:port"),
+        ("get k --addr 7001", "expected HOST or HOST:PORT"),
         ("serve kvpaxos --id 1", "--peers"),
         ("serve kvpaxos --id 1 --peers 2=h:1 --data d", "lacks node 1"),
         ("serve shardkv --groups 1,0", "'0'"),
@@ -127,6 +128,7 @@ fn invalid_command_lines_are_usage_errors() {
         ("serve pbservice --view h:1 --id 1 --bootstrap", "need --durable"),
         ("serve pbservice --view h:1 --id 1 --durable", "--data is missing"),
         ("serve pbservice --view h:1 --id 1 --listen 0.0.0.0:0", "set --advertise"),
+        ("serve pbservice --view h --id 1 --advertise h", "--advertise has no port"),
         ("serve pbservice --view h:1 --id 1 --advertise [::]:7101", "set --advertise"),
     ] {
         assert_fails(&run(line), EXIT_USAGE, message);
