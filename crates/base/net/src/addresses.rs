@@ -1,10 +1,48 @@
-//! Addresses as people write them in flags and settings.
+//! Addresses, and how people write them in flags and settings.
 
-use std::{collections::BTreeMap, net::Ipv6Addr, str::FromStr};
+use std::{collections::BTreeMap, fmt, net::Ipv6Addr, str::FromStr};
 
 use protocol::NodeId;
 
-use crate::Addr;
+/// A listening address, such as `host:port`. Each [`Network`](crate::Network) defines its own syntax.
+///
+/// An address that ends in `:0` requests a free port, which [`Listener::addr`](crate::Listener::addr) then reports.
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
+pub struct Addr(String);
+
+impl Addr {
+    /// Returns the address that requests any free loopback port.
+    #[must_use]
+    pub fn any() -> Self {
+        Self("127.0.0.1:0".into())
+    }
+
+    /// Returns the address as a string.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<&str> for Addr {
+    fn from(text: &str) -> Self {
+        Self(text.into())
+    }
+}
+
+impl From<String> for Addr {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl fmt::Display for Addr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 /// The port of a node whose address names none.
 pub const DEFAULT_PORT: u16 = 7001;
@@ -54,6 +92,10 @@ impl FromStr for OptionalPort {
             && is_host(host)
             && let Ok(port) = port.parse()
         {
+            // `fd00::a:1` may be an address alone, or `fd00::a` with the port 1.
+            if host.contains(':') && !host.starts_with('[') {
+                return Err(format!("invalid address {text:?}: put an IPv6 address in brackets"));
+            }
             return Ok(Self { host: host.to_owned(), port: Some(port) });
         }
 
@@ -121,8 +163,8 @@ impl NodeAddrs {
     }
 }
 
-impl std::fmt::Display for NodeAddrs {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for NodeAddrs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts: Vec<String> =
             self.0.iter().map(|(id, addr)| format!("{}={addr}", id.0)).collect();
         f.write_str(&parts.join(","))

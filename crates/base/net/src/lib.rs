@@ -106,7 +106,7 @@ mod shutdown;
 #[cfg(feature = "tls")]
 pub mod tls;
 
-pub use addresses::{DEFAULT_PORT, HostPort, NodeAddrs, OptionalPort, ParseAddrsError};
+pub use addresses::{Addr, DEFAULT_PORT, HostPort, NodeAddrs, OptionalPort, ParseAddrsError};
 pub use admission::{raise_open_file_limit, set_open_file_limit};
 pub use cluster::{IdentityError, Parent, check_addresses, learn_cluster};
 pub use counters::Counters;
@@ -120,7 +120,7 @@ pub use identity::Identity;
 pub use limits::ConnectionLimits;
 pub use names::{Freshness, LookupError};
 pub use network::{
-    Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork, configure_accepted,
+    ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork, configure_accepted,
     listen_when_free, unread,
 };
 pub use peers::{

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll},
@@ -19,50 +19,10 @@ use tokio::{
 };
 
 use crate::{
-    Freshness, Role,
+    Addr, Freshness, Role,
     mutex::lock,
     names::{NameCache, start_system_lookup},
 };
-
-/// A listening address, such as `host:port`. Each [`Network`] defines its own syntax.
-///
-/// An address that ends in `:0` requests a free port, which [`Listener::addr`] then reports.
-#[derive(
-    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
-)]
-pub struct Addr(String);
-
-impl Addr {
-    /// Returns the address that requests any free loopback port.
-    #[must_use]
-    pub fn any() -> Self {
-        Self("127.0.0.1:0".into())
-    }
-
-    /// Returns the address as a string.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl From<&str> for Addr {
-    fn from(text: &str) -> Self {
-        Self(text.into())
-    }
-}
-
-impl From<String> for Addr {
-    fn from(text: String) -> Self {
-        Self(text)
-    }
-}
-
-impl fmt::Display for Addr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// An ordered, bidirectional byte stream.
 ///

@@ -21,7 +21,9 @@ fn missing_port_has_its_default() {
 
 #[test]
 fn missing_host_or_invalid_port_is_refused() {
-    for text in ["", "7001", ":7001", "db1:", "db1:70000", "db1:1:2", "[::1]:", "http://db1"] {
+    for text in
+        ["", "7001", ":7001", "db1:", "db1:70000", "db1:1:2", "[::1]:", "fd00::a:1", "http://db1"]
+    {
         assert!(text.parse::<HostPort>().is_err(), "{text}");
     }
 }
