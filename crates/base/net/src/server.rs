@@ -281,7 +281,13 @@ impl Server {
         match self.find_service(&hello).await {
             Ok(service) => Ok(Some((hello, service))),
             Err(refusal) => {
-                self.log_refusal(Some(&hello), &refusal);
+                // A client cannot know that a node is new before it has called, and makes no mistake.
+                let is_early = refusal == ConnectionRefusal::NotAMember
+                    && hello.node.is_none()
+                    && self.identity.cluster().is_none();
+                if !is_early {
+                    self.log_refusal(Some(&hello), &refusal);
+                }
                 Err(refusal)
             }
         }

@@ -165,7 +165,12 @@ impl Link {
         // The handshake tells the proxy who both ends are.
         let hello = handshake::read_hello(&mut caller).await?;
         let mut node = TcpNetwork.connect(&self.target).await?;
-        let info = handshake::client_handshake(&mut node, &hello).await?;
+        let info = match handshake::client_handshake(&mut node, &hello).await {
+            Err(handshake::HandshakeError::Refused(refusal)) => {
+                return handshake::write_reply(&mut caller, Err(refusal)).await;
+            }
+            result => result?,
+        };
         self.caller = hello.node;
         self.node = info.node;
         self.wait_while_partitioned().await;
