@@ -17,6 +17,7 @@ use cluster::{
 };
 use futures_util::future::join_all;
 use net::{CallError, NodeAddrs};
+use paxosrsm::survivor::check_name;
 use protocol::NodeId;
 use serde_json::json;
 use shardkv::{ConfigNum, Gid, ShardId, ShardMap};
@@ -28,10 +29,12 @@ use crate::{
     features::{layer_of_group, layer_of_store},
     flags::{ClientFlags, Format},
     output::{self, row},
+    security,
     store::{Need, StoreAddr},
 };
 
-/// The time limit for a store's groups to name their layer. It covers an election.
+/// The time limit for a store's groups to name their layer, unless `--timeout` is longer. It covers an
+/// election.
 const LAYER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for `--wait` and `--drain`, unless `--timeout` is longer.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -297,15 +300,33 @@ impl Admin {
         }
 
         let group = self.store.group(gid, &map);
-        let nodes = replica_statuses(&group, PROBE_TIMEOUT).await;
+        let nodes = replica_statuses(&group, self.master.timeout).await;
         let mut statuses = nodes.iter().flat_map(|(_, status)| status);
         let Some(full) = statuses.find(|status| status.replica.is_full) else { return Ok(()) };
-        let serving = group_overview(group, PROBE_TIMEOUT).await.unwrap_or_default().serving;
+        let serving = group_overview(group, self.master.timeout).await.unwrap_or_default().serving;
         if serving.iter().any(|(served, _)| *served == shard) {
             return Ok(());
         }
         let message = format!("not applied: in {gid}, {}", out_of_space(full.replica.me));
         Err(CliError::new(Exit::Refused, message))
+    }
+
+    /// Fails if a node of the group `gid` answers, or cannot be asked because the name server fails.
+    async fn check_is_gone(&self, gid: Gid, map: &ShardMap) -> Result<(), CliError> {
+        let group = self.store.group(gid, map);
+        for addr in group.servers().iter().filter_map(|node| group.addr(*node)) {
+            check_name(&*security::network(), &addr).await.map_err(|error| {
+                CliError::new(Exit::Environment, format!("not applied: {error}"))
+            })?;
+        }
+
+        let nodes = replica_statuses(&group, self.master.timeout).await;
+        if let Some((node, _)) = nodes.iter().find(|(_, status)| status.is_ok()) {
+            let hint = "keep its keys with `synod node recover`, or stop it first";
+            let message = format!("not applied: node {} of {gid} is up: {hint}", node.0);
+            return Err(CliError::new(Exit::Refused, message));
+        }
+        Ok(())
     }
 
     /// Declares groups lost, and waits until the others serve their shards.
@@ -315,14 +336,7 @@ impl Admin {
             if map.is_lost(gid) {
                 continue;
             }
-            if map.members(gid).is_some() {
-                let nodes = replica_statuses(&self.store.group(gid, &map), PROBE_TIMEOUT).await;
-                if let Some((node, _)) = nodes.iter().find(|(_, status)| status.is_ok()) {
-                    let hint = "keep its keys with `synod node recover`, or stop it first";
-                    let message = format!("not applied: node {} of {gid} is up: {hint}", node.0);
-                    return Err(CliError::new(Exit::Refused, message));
-                }
-            }
+            self.check_is_gone(gid, &map).await?;
 
             match self.master.change(Change::DeclareLost(gid)).await {
                 Err(shardmaster::Error::Refused(Refusal::LastGroup)) => {
@@ -485,7 +499,8 @@ impl Admin {
         joining: &BTreeMap<Gid, JoiningGroup>,
     ) -> Result<(), CliError> {
         // A group must be able to join a store whose groups are all lost.
-        let mut common = layer_of_store(&self.store, map, LAYER_TIMEOUT).await.ok();
+        let time_limit = self.master.timeout.max(LAYER_TIMEOUT);
+        let mut common = layer_of_store(&self.store, map, time_limit).await.ok();
         for (&gid, group) in joining {
             let addrs = group.members.iter().map(|(node, addr)| (*node, addr.as_str().into()));
             let group = self.store.group_at(gid, addrs.collect());
