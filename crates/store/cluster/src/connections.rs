@@ -58,8 +58,6 @@ pub async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
 pub(crate) struct Connections {
     network: Arc<dyn Network>,
     nodes: Peers<Request, Reply>,
-    /// Only for [`test_link`](Self::test_link), whose message may hold up all that is sent after it.
-    link_tests: Peers<Request, Reply>,
     groups: paxosrsm::client::Connections<shardkv::Group>,
     registry: paxosrsm::client::Connections<Sessions<Registry>>,
     shardmaster: shardmaster::Connections,
@@ -100,7 +98,6 @@ impl Connections {
         Self {
             network: Arc::clone(network),
             nodes: message::connect(network, identity.clone(), BTreeMap::new()),
-            link_tests: message::connect(network, identity.clone(), BTreeMap::new()),
             groups: connect(network, identity),
             registry: connect(network, identity),
             shardmaster: connect(network, identity),
@@ -162,11 +159,13 @@ impl Connections {
         self.nodes.call(node, request).await
     }
 
-    /// Returns whether a large message reaches `node`.
+    /// Returns whether a large message reaches `node` over a new connection. An open one would prove too
+    /// little, because a firewall may let it go on while it blocks all new ones.
     pub(crate) async fn test_link(&self, registry: &Registry, node: NodeId) -> bool {
         let Some(entry) = registry.nodes.get(&node) else { return false };
-        self.link_tests.set_addr(node, entry.address.as_str().into());
-        let call = || self.link_tests.call(node, Request::Padded(PADDING.as_slice().into()));
+        let addrs = BTreeMap::from([(node, entry.address.as_str().into())]);
+        let peers = message::connect(&self.network, Identity::client_of(registry.cluster), addrs);
+        let call = || peers.call(node, Request::Padded(PADDING.as_slice().into()));
         ask_node(FIRST_CALL_TIMEOUT, call).await.is_ok()
     }
 

@@ -453,19 +453,21 @@ impl GroupStatus {
         });
         if self.peer(node).is_some_and(|peer| peer.is_refused) {
             MemberState::Refused
-        } else if is_port_closed && !self.is_heard(node) {
+        } else if is_port_closed && !self.may_hear(node) {
             MemberState::Down
         } else {
             MemberState::NotReached
         }
     }
 
-    /// Returns whether a replica that has replied is in contact with `node`, as its leader or its follower.
-    pub(crate) fn is_heard(&self, node: NodeId) -> bool {
+    /// Returns whether the group may be in contact with `node`: its leader says so, or has not replied
+    /// itself.
+    pub(crate) fn may_hear(&self, node: NodeId) -> bool {
         let has_just_answered = |peer: &PeerHealth| {
             peer.lag.is_some() && peer.last_contact.is_some_and(|age| age <= MAX_CONTACT_AGE)
         };
-        self.leader() == Some(node) || self.peer(node).is_some_and(has_just_answered)
+        let is_leader_silent = self.leader().is_some() && self.leader_status().is_none();
+        is_leader_silent || self.peer(node).is_some_and(has_just_answered)
     }
 
     /// Returns whether a replica that has replied follows a leader, or leads a majority that may vote.
@@ -499,13 +501,19 @@ impl GroupStatus {
             }
             // The leader may reach a node that this program does not.
             MemberState::NotReached => {
-                self.peer(node).is_some_and(|peer| self.is_heard(node) && !peer.is_disk_stalled)
+                self.peer(node).is_some_and(|peer| self.may_hear(node) && !peer.is_disk_stalled)
             }
             MemberState::Down
             | MemberState::Refused
             | MemberState::DiskHangs
             | MemberState::CutOff => false,
         }
+    }
+
+    /// Returns whether the leader, which must have replied, is `node` or reports that `node` has caught up.
+    #[must_use]
+    pub fn has_caught_up(&self, node: NodeId) -> bool {
+        self.leader() == Some(node) || self.peer(node).is_some_and(paxos::replace::has_caught_up)
     }
 
     /// Returns how the replica of `node` counts toward the node's downtime.

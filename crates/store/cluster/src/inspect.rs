@@ -476,20 +476,55 @@ async fn ask_replicas(
     };
     let first = GroupStatus::of_replies(join_all(nodes.iter().map(ask)).await);
 
-    let ask_again = async |(node, reply): &(NodeId, Result<NodeStatus, NoReply>)| {
-        if reply.is_err() && is_needed(&first, *node) && Instant::now() < limits.silent_until {
-            (*node, ask_patiently(connections, *node, limits).await)
-        } else {
-            (*node, reply.clone())
+    if count_up(&first.nodes) == nodes.len() {
+        return first.nodes;
+    }
+
+    let wait = async |(node, reply): &(NodeId, Result<NodeStatus, NoReply>)| {
+        if reply.is_ok() || !is_needed(&first, *node) || Instant::now() >= limits.silent_until {
+            return (*node, reply.clone());
+        }
+        tokio::select! {
+            biased;
+            late_reply = ask_patiently(connections, *node, limits) => (*node, late_reply),
+            () = wait_until_unneeded(connections, &first.nodes, *node) => (*node, reply.clone()),
         }
     };
-    join_all(first.nodes.iter().map(ask_again)).await
+    let replies = join_all(first.nodes.iter().map(wait)).await;
+
+    // The others may have noticed meanwhile that a silent node has failed.
+    renew(connections, &replies).await
+}
+
+/// Asks the nodes again that have replied. A node that now fails to reply keeps its earlier status.
+async fn renew(
+    connections: &paxosrsm::client::Connections<()>,
+    replies: &Replies<NodeStatus>,
+) -> Replies<NodeStatus> {
+    let ask = async |(node, reply): &(NodeId, Result<NodeStatus, NoReply>)| match reply {
+        Ok(earlier) => {
+            (*node, Ok(connections.status(*node).await.unwrap_or_else(|_| earlier.clone())))
+        }
+        Err(error) => (*node, Err(error.clone())),
+    };
+    join_all(replies.iter().map(ask)).await
+}
+
+/// Returns once the nodes that have replied show that the verdict no longer depends on `node`.
+async fn wait_until_unneeded(
+    connections: &paxosrsm::client::Connections<()>,
+    replies: &Replies<NodeStatus>,
+    node: NodeId,
+) {
+    while is_needed(&GroupStatus::of_replies(renew(connections, replies).await), node) {
+        sleep(WAIT_INTERVAL).await;
+    }
 }
 
 /// Returns whether the verdict on `group` depends on the reply of `node`. It does if too few others have
-/// replied, or if one of them is in contact with that node, which may then only be far away.
+/// replied, or if the group is in contact with that node, which may then only be far away.
 fn is_needed(group: &GroupStatus, node: NodeId) -> bool {
-    !group.has_majority_replied() || group.is_heard(node)
+    !group.has_majority_replied() || group.may_hear(node)
 }
 
 /// Asks `node` for its status, for as long as the inspection waits for silent nodes.

@@ -125,7 +125,7 @@ pub(crate) fn connect(
     let call_timeout = |request: &Request| match request {
         Request::Register(_) | Request::Remove(_) | Request::CancelRemoval(_) => CHANGE_TIMEOUT,
         // The node makes calls of its own.
-        Request::Unreached | Request::Overview => 2 * CALL_TIMEOUT,
+        Request::Unreached => 2 * CALL_TIMEOUT,
         Request::Reach(_) => FIRST_CALL_TIMEOUT + CALL_TIMEOUT,
         _ => CALL_TIMEOUT,
     };

@@ -175,6 +175,19 @@ impl Overview {
             && !self.emptied.contains(&node)
     }
 
+    /// Returns the word for a node that does not work: `not-reached`, `down` if its process or its data
+    /// directory is gone, or `failing` if it answers.
+    #[must_use]
+    pub fn absence(&self, node: NodeId) -> &'static str {
+        if self.is_silent(node) {
+            MemberState::NotReached.name()
+        } else if self.stopped.contains(&node) || self.emptied.contains(&node) {
+            MemberState::Down.name()
+        } else {
+            "failing"
+        }
+    }
+
     /// Returns the report of the leader of `group`.
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<&LeaderReport> {

@@ -66,7 +66,8 @@ impl Links {
 
         for (index, &first) in tested.iter().enumerate() {
             for &second in &tested[index + 1..] {
-                let (NodeId(a), NodeId(b)) = (first, second);
+                let NodeId(a) = first;
+                let NodeId(b) = second;
                 texts.push(match (self.reaches(first, second), self.reaches(second, first)) {
                     (true, true) => continue,
                     (false, false) => format!("nodes {a} and {b} do not reach each other"),

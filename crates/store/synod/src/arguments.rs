@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::Command;
 
 /// The flags of a client command that may also come before the command's name.
-const CONNECTION_FLAGS: [&str; 2] = ["--addr", "--timeout"];
+const CONNECTION_FLAGS: [&str; 3] = ["--addr", "--cluster", "--timeout"];
 
 /// Returns `arguments` with the names of commands in small letters, and with the [`CONNECTION_FLAGS`]
 /// after these names. So `--addr db1 GET Key` becomes `get --addr db1 Key`.

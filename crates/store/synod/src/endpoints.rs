@@ -7,6 +7,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{
     Addr, HostPort, Identity, NodeAddrs, fetch_info,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo},
+    limits::FIRST_CALL_TIMEOUT,
 };
 use paxosrsm::{Service, StateMachine};
 use protocol::{ClusterId, NodeId};
@@ -168,12 +169,12 @@ impl Endpoints {
         Ok(Contact { addr, node, kind, cluster: expected.or(found), nodes, given })
     }
 
-    /// Fails if the given addresses lead to two services. Returns whether all of them have answered.
+    /// Fails if the given addresses lead to two services. Returns whether any has named its cluster.
     pub(crate) async fn check_one_service(&self) -> Result<bool, CliError> {
         let given = self.addrs();
-        let replies = ask_all(&given, CLUSTER_CHECK_MARGIN).await;
+        let replies = ask_all(&given, FIRST_CALL_TIMEOUT).await;
         check_one_service(&replies)?;
-        Ok(replies.len() == given.len() && replies.iter().all(|(_, info)| info.cluster.is_some()))
+        Ok(replies.iter().any(|(_, info)| info.cluster.is_some()))
     }
 }
 

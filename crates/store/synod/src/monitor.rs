@@ -51,7 +51,7 @@ struct ServiceMonitor {
     inner: StoreMonitor,
     endpoints: Endpoints,
     has_node: bool,
-    /// Whether all `endpoints` have been seen to lead to one service. The gateway's client then stays with
+    /// Whether the `endpoints` have been seen to lead to one service. The gateway's client then stays with
     /// that service, so the probes need not ask again.
     is_one_service: AtomicBool,
     /// The primary/backup server in this process, if there is one.
@@ -84,7 +84,7 @@ impl ServiceMonitor {
     async fn address_obstacle(&self) -> Option<String> {
         if !self.is_one_service.load(Relaxed) {
             match self.endpoints.check_one_service().await {
-                Ok(have_all_answered) => self.is_one_service.store(have_all_answered, Relaxed),
+                Ok(has_cluster) => self.is_one_service.store(has_cluster, Relaxed),
                 Err(error) => return Some(error.message.replace("not applied: ", "")),
             }
         }

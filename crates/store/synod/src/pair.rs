@@ -26,15 +26,47 @@ pub(crate) async fn inspect(
     time_limit: Duration,
 ) -> Result<Pair, NoReply> {
     let start = Instant::now();
-    let view_status = loop {
+    loop {
+        let view_status = ask_view_service(store, time_limit).await?;
+        // The verdict no longer depends on a silent server once a new view has replaced it.
+        tokio::select! {
+            servers = ask_servers(store, &view_status, time_limit) => {
+                return Ok(Pair { view_status, servers });
+            }
+            () = wait_for_next_view(store, &view_status), if start.elapsed() < time_limit => {}
+        }
+    }
+}
+
+async fn ask_view_service(
+    store: &pbservice::Connections,
+    time_limit: Duration,
+) -> Result<viewservice::Status, NoReply> {
+    let start = Instant::now();
+    loop {
         let time_left = time_limit.saturating_sub(start.elapsed());
         match ask_node(time_left, || store.view_status()).await {
             Err(error) if store.is_misconfigured() => return Err(error),
             Err(_) if start.elapsed() + RETRY_INTERVAL < time_limit => sleep(RETRY_INTERVAL).await,
-            view_status => break view_status?,
+            result => return result,
         }
-    };
+    }
+}
 
+async fn wait_for_next_view(store: &pbservice::Connections, known: &viewservice::Status) {
+    loop {
+        sleep(PROBE_TIMEOUT).await;
+        if store.view_status().await.is_ok_and(|status| status.view.number != known.view.number) {
+            return;
+        }
+    }
+}
+
+async fn ask_servers(
+    store: &pbservice::Connections,
+    view_status: &viewservice::Status,
+    time_limit: Duration,
+) -> Replies<pbservice::NodeStatus> {
     let calls = view_status.servers.iter().map(|entry| async move {
         store.add_server(&entry.server);
         let node = entry.server.member.node;
@@ -43,8 +75,7 @@ pub(crate) async fn inspect(
         let time_limit = if is_idle { time_limit.min(PROBE_TIMEOUT) } else { time_limit };
         (node, ask_node(time_limit, || store.status(node)).await)
     });
-    let servers = join_all(calls).await;
-    Ok(Pair { view_status, servers })
+    join_all(calls).await
 }
 
 /// Judges a primary/backup store by its view and by the replies of the two servers.

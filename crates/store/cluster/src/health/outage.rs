@@ -64,7 +64,10 @@ impl Evidence<'_> {
         if !has_reply && self.view.rooms.is_empty() {
             return Outage::NothingReached;
         }
-        Outage::NoLeader { may_be_lost: !has_leader_in_view && !self.has_majority_of_nodes(group) }
+
+        // If only spares have answered, the sets may be working behind a firewall.
+        let may_be_lost = has_reply && !has_leader_in_view && !self.has_majority_of_nodes(group);
+        Outage::NoLeader { may_be_lost }
     }
 
     /// Returns whether the nodes of a majority have answered a poll. Their replicas may still be starting.

@@ -190,7 +190,15 @@ fn is_not_reached(view: &Overview, groups: &Groups, node: NodeId) -> bool {
     if asked.peek().is_none() || !view.is_up(node) {
         return !view.is_up(node) && view.is_silent(node);
     }
-    asked.all(|group| !group.has_replied(node))
+
+    // The nodes of a new set answer before their replicas do.
+    asked.all(|group| !group.has_replied(node)) && !is_founding(view, node)
+}
+
+/// Returns whether the set of `node` is still being founded.
+fn is_founding(view: &Overview, node: NodeId) -> bool {
+    let set = view.registry.set_of(node).and_then(|gid| view.registry.sets.get(&gid));
+    set.is_some_and(|set| set.phase == Phase::Founding)
 }
 
 /// Counts no node as down in the groups that this program does not reach. A firewall, or the program's own
@@ -241,7 +249,7 @@ fn add_recent_change(view: &mut Overview, groups: &Groups, node: NodeId) {
         return;
     }
 
-    if asked.iter().any(|group| group.has_replied(node) || group.is_heard(node)) {
+    if asked.iter().any(|group| group.has_replied(node) || group.may_hear(node)) {
         view.stopped.remove(&node);
         if !view.is_up(node) && asked.iter().all(|group| group.state(node) == MemberState::Up) {
             view.contacts.insert(node, Contact::Up(Duration::ZERO));
@@ -250,9 +258,7 @@ fn add_recent_change(view: &mut Overview, groups: &Groups, node: NodeId) {
     }
 
     // The nodes of a new set answer before their replicas do, so their silence is no failure.
-    let set = view.registry.set_of(node).and_then(|gid| view.registry.sets.get(&gid));
-    let is_founding = set.is_some_and(|set| set.phase == Phase::Founding);
-    if view.is_up(node) && !is_founding {
+    if view.is_up(node) && !is_founding(view, node) {
         view.contacts.insert(node, Contact::Down(Duration::ZERO));
         view.rooms.remove(&node);
         for report in view.groups.values_mut() {
@@ -425,8 +431,7 @@ fn replica_findings(view: &Overview, groups: &Groups, outages: &Outages) -> Vec<
             if !view.is_up(node) || !view.registry.is_staying(node) {
                 continue;
             }
-            let is_heard = groups.values().any(|group| group.is_heard(node));
-            if is_heard && is_not_reached(view, groups, node) {
+            if is_not_reached(view, groups, node) {
                 let problem = format!("node {} works, but this client does not reach it", node.0);
                 findings.push(Notice::in_progress(format!("{problem}: {CHECK_PATH}")));
             } else {

@@ -1,13 +1,20 @@
 //! What a node does about addresses to which it would otherwise open no connection.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
-use futures_util::future::join;
-use net::{Addr, Freshness};
+use futures_util::future::{join, join_all};
+use net::{Addr, Freshness, Identity, PeerTransport, limits::FIRST_CALL_TIMEOUT};
 use tokio::time::{sleep, timeout};
 
 use super::host::{Host, SEARCH_INTERVAL};
-use crate::{Config, config::ip, founding::Description, message::describe_all, registry::Registry};
+use crate::{
+    Config,
+    config::ip,
+    connections::ask_node,
+    founding::Description,
+    message::{Request, connect, describe},
+    registry::Registry,
+};
 
 /// The longest time between two lookups of the name of another node.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
@@ -25,24 +32,32 @@ pub(super) async fn run(host: &Host) -> ! {
 /// cluster. Without these calls, the machines of `--join` would found a second cluster if they returned
 /// with empty disks after spares had replaced them all.
 async fn call_unlisted(host: &Host) -> ! {
-    // An address may be another name of a node that the registry lists. This has the listed address.
-    let mut aliases = BTreeMap::<String, String>::new();
+    join_all(host.config.join.iter().map(|addr| keep_calling(host, addr))).await;
+    // The node has no `--join`.
+    std::future::pending().await
+}
+
+/// Keeps calling `addr` while the registry lacks it.
+async fn keep_calling(host: &Host, addr: &Addr) -> ! {
+    let network = &host.config.network;
     loop {
         sleep(SEARCH_INTERVAL).await;
+        if is_listed(&host.registry.borrow(), addr.as_str()) {
+            continue;
+        }
+        let answer =
+            describe(network, addr.as_str(), Some(&host.address), FIRST_CALL_TIMEOUT).await;
 
-        let registry = host.registry.borrow().clone();
-        let mut unlisted = host.describe().join;
-        unlisted.retain(|addr| !is_listed(&registry, aliases.get(addr).unwrap_or(addr)));
-
-        for (addr, answer) in
-            describe_all(&host.config.network, &unlisted, Some(&host.address)).await
-        {
-            aliases.remove(&addr);
-            if let Ok(Description { member: Some((node, copy)), .. }) = answer
-                && copy.cluster == registry.cluster
-                && let Some(entry) = registry.nodes.get(&node)
+        // The address is often another name of a listed node. One open connection then shows that this
+        // node is still there, without a new lookup and handshake for each call.
+        if let Ok(Description { member: Some((node, copy)), .. }) = answer {
+            let addrs = [(node, addr.clone())].into();
+            let peers = connect(network, Identity::client_of(copy.cluster), addrs);
+            while ask_node(FIRST_CALL_TIMEOUT, || peers.call(node, Request::Poll(None)))
+                .await
+                .is_ok()
             {
-                aliases.insert(addr, entry.address.clone());
+                sleep(SEARCH_INTERVAL).await;
             }
         }
     }

@@ -166,17 +166,21 @@ impl Host {
         }
     }
 
+    /// Returns whether the registry's leader keeps polling this node. A gap shorter than [`MAX_SILENCE`]
+    /// may be a slow round of the leader, which searches would slow down further.
+    pub(super) fn is_polled(&self) -> bool {
+        self.state().polled_at.is_some_and(|at| at.elapsed() < MAX_SILENCE)
+    }
+
     /// Looks for the others while no leader polls this node or a move is not registered.
     /// Keeps this node's entry up to date. Returns only if the options lead to another cluster.
     pub(super) async fn search(&self) -> NodeError {
         loop {
-            // A shorter gap may be a slow round of the leader, which searches would slow down further.
-            let is_polled = self.state().polled_at.is_some_and(|at| at.elapsed() < MAX_SILENCE);
             // A node that has moved may be polled by a leader whose new address it does not know.
             let has_moved = self.correction(&self.registry.borrow()).is_some();
             // The registry will not tell of another node that returns before it has registered a move.
             let vacated = self.vacated_addresses();
-            if !is_polled || has_moved || !vacated.is_empty() {
+            if !self.is_polled() || has_moved || !vacated.is_empty() {
                 let mut addrs = self.take_search_addresses();
                 addrs.extend(vacated);
                 let answers = describe_all(&self.config.network, &addrs, Some(&self.address)).await;

@@ -105,8 +105,7 @@ fn log_outages(previous: Option<&Overview>, view: &Overview) {
         let was_down = previous.is_some_and(|previous| has_outage(previous, node));
         let is_down = has_outage(view, node);
         if is_down && !was_down {
-            let state = if view.is_silent(node) { "not reached" } else { "down" };
-            tracing::warn!("node {} at {} is {state}", node.0, entry.address);
+            tracing::warn!("node {} at {} is {}", node.0, entry.address, view.absence(node));
         } else if was_down && !is_down {
             tracing::info!("node {} is back", node.0);
         }

@@ -9,6 +9,7 @@ use protocol::NodeId;
 use super::{handover, host::Host};
 use crate::{
     SERVICE,
+    connections::ask_node,
     message::{CALL_TIMEOUT, RESTORE_LEASE, Reply, Request, describe},
     overview::Overview,
     planner::{RemovalRefusal, Step, plan_cancellation, plan_removal},
@@ -76,21 +77,20 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
 /// Asks the other nodes of the first set for the overview, on behalf of a client that may reach only
 /// this node.
 async fn forward_overview(host: &Host) -> Result<Reply, String> {
-    let book = host.address_book();
+    let book = &host.address_book();
     let others = book.nodes_of(FIRST_SET).filter(|node| *node != host.id);
-    let mut replies: FuturesUnordered<_> =
-        others.map(|node| host.connections.call(&book, node, Request::Overview)).collect();
+    // A node that is polled knows that there is a leader, and so waits until it has connected.
+    let time_limit = if host.is_polled() { FIRST_CALL_TIMEOUT } else { CALL_TIMEOUT };
+    let ask =
+        |node| ask_node(time_limit, move || host.connections.call(book, node, Request::Overview));
+    let mut replies: FuturesUnordered<_> = others.map(ask).collect();
 
-    let first_overview = async {
-        while let Some(reply) = replies.next().await {
-            if let Ok(reply @ Reply::Overview(_)) = reply {
-                return Some(reply);
-            }
+    while let Some(reply) = replies.next().await {
+        if let Ok(reply @ Reply::Overview(_)) = reply {
+            return Ok(reply);
         }
-        None
-    };
-    let reply = tokio::time::timeout(CALL_TIMEOUT, first_overview).await;
-    reply.ok().flatten().ok_or_else(|| "it reaches no leader of the registry".to_owned())
+    }
+    Err("it reaches no leader of the registry".to_owned())
 }
 
 /// Returns those of `nodes` that are in this node's set, and answer it.

@@ -258,8 +258,11 @@ fn fault_of(view: &Overview, gid: Gid, node: NodeId) -> Fault {
         Fault::new(problem, "restart it with the original --data")
     } else if view.is_silent(node) {
         Fault::new(format!("node {id} is not reached"), "check its machine and the network")
-    } else {
+    } else if view.stopped.contains(&node) {
         Fault::new(format!("node {id} is down"), "start it again")
+    } else {
+        // A restart would only begin the loading of a large snapshot again.
+        Fault::new(format!("node {id} answers, but does not run all its replicas"), "see its log")
     }
 }
 

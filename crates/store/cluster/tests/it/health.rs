@@ -82,7 +82,7 @@ fn group_is_judged_against_all_voters() {
         ("uux", "alarm: nodes 1 and 3 have different states", ""),
         ("u??", "degraded: node 1 leads, 1 of 3", "node 3 is not reached"),
         ("sss", "not serving: no leader that answers", "node 3 is not reached"),
-        ("sdu", "not serving: no leader that answers", "node 1 is not reached"),
+        ("sdu", "not serving: no leader that answers", "node 2 is not reached"),
         ("uuw", "degraded", "node 3 has lost its disk, and cannot vote again"),
         ("udw", "not serving: no majority", "cannot vote again"),
         ("uudl", "degraded: node 1 leads, 2 of 3", "node 4 is a learner"),

@@ -41,7 +41,7 @@ async fn replaced_machines_of_join_found_nothing_when_they_return_empty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_name_of_a_listed_node_is_called_only_once() {
+async fn other_name_of_a_listed_node_needs_no_connections_until_it_leads_elsewhere() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.faults.set_addrs(&"alias:7001".into(), &[addr(1)]);
     simulation.join = vec!["alias:7001".into()];
@@ -52,6 +52,14 @@ async fn other_name_of_a_listed_node_is_called_only_once() {
     simulation.connections.store(0, Relaxed);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(simulation.connections.load(Relaxed), 0);
+
+    // The machine is rebuilt at another address, with an empty disk.
+    simulation.kill(1).await;
+    simulation.faults.set_addrs(&"alias:7001".into(), &[addr(5)]);
+    simulation.join.push(addr(6));
+    simulation.start(5).await;
+    simulation.start(6).await;
+    assert_stays_empty(&simulation, 5).await;
 }
 
 #[tokio::test(start_paused = true)]

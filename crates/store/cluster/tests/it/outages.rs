@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use cluster::{inspect, registry::FIRST_SET};
 use protocol::Gid;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::simulation::{Simulation, addr};
+use crate::simulation::{Simulation, TIMEOUT, addr};
 
 const SECOND_SET: Gid = Gid(2);
 /// The time in which the nodes notice a fault.
@@ -97,6 +97,22 @@ async fn silent_nodes_are_not_reached_and_stopped_ones_are_down() {
     let status = simulation.status().await;
     assert!(status.contains("group 1 has no majority: start nodes"), "{status}");
     assert!(status.ends_with(condition), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_has_just_fallen_silent_does_not_cost_the_whole_timeout() {
+    for role in 0..3 {
+        let simulation = Simulation::with(3, 1).await;
+        let machine = simulation.by_role().await[role];
+        simulation.faults.isolate(&format!("db{machine}"));
+
+        let start = Instant::now();
+        let addrs = [1, 2, 3].map(addr);
+        let report = inspect::cluster(&simulation.network("admin"), &addrs, None, TIMEOUT).await;
+        let status = report.summary();
+        assert!(status.starts_with("degraded") && status.contains("is not reached"), "{status}");
+        assert!(start.elapsed() < Duration::from_secs(8), "{role}: {:?}", start.elapsed());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,6 +3,7 @@
 use std::{assert_matches, time::Duration};
 
 use cluster::{Config, Node, health::StopObstacle};
+use net::Addr;
 use protocol::Gid;
 use tokio::time::{Instant, sleep};
 
@@ -86,9 +87,15 @@ async fn only_voter_is_never_safe_to_stop() {
 async fn leader_is_not_safe_to_stop_while_its_followers_do_not_reach_each_other() {
     let simulation = Simulation::with(3, 1).await;
     let [leader, one, other] = simulation.by_role().await[..] else { panic!("three nodes") };
-    let (one, other) = (format!("db{one}"), format!("db{other}"));
+    let one = format!("db{one}");
+    let other = format!("db{other}");
 
-    let cuts: [(&dyn Fn(), &str); 2] = [
+    // The first cut lets the connections go on that an earlier check has opened.
+    assert_eq!(simulation.check_stop(leader).await, Ok(()));
+    let name = Addr::from(format!("{other}:7001"));
+    let refuse_new = || simulation.faults.set_addrs_for(&one, &name, &["firewall:7001".into()]);
+    let cuts: [(&dyn Fn(), &str); 3] = [
+        (&refuse_new, "does not reach node"),
         (&|| simulation.cut(&one, &other), "do not reach each other"),
         (&|| simulation.faults.limit_packets(&one, &other, 1400), "does not reach node"),
     ];
@@ -101,6 +108,7 @@ async fn leader_is_not_safe_to_stop_while_its_followers_do_not_reach_each_other(
         assert!(status.contains(problem), "{status}");
 
         simulation.faults.clear();
+        simulation.faults.set_addrs_for(&one, &name, std::slice::from_ref(&name));
         sleep(Duration::from_secs(5)).await;
         assert_eq!(simulation.check_stop(leader).await, Ok(()));
     }

@@ -55,7 +55,7 @@ function parse(text) {
     const node = nodes.get(row.node) ?? { address: row.address, isUp: false, rows: [] };
     const isDown = down ? down.includes(row.node) : row.state === 'down';
     const isUp = down ? !isDown && !notReached.includes(row.node) : node.isUp || row.up;
-    const absence = isDown ? 'down' : 'not reached';
+    const absence = !isDown ? 'not reached' : row.up ? 'failing' : 'down';
     nodes.set(row.node, { ...node, isUp, absence, rows: [...node.rows, row] });
   }
   // A leader that is cut off may not know yet of its successor, which has a higher term.
@@ -216,7 +216,9 @@ function addEvents(before, after) {
       const old = before.nodes.get(id);
       if (!old) addEvent(`node ${id} has joined`);
       else if (isUp && !old.isUp) addEvent(`node ${id} is back`, 'good');
-      else if (!isUp && old.isUp) addEvent(`node ${id} is ${absence}`, 'bad');
+      else if (!isUp && (old.isUp || old.absence !== absence)) {
+        addEvent(`node ${id} is ${absence}`, 'bad');
+      }
       const isNew = row => row.group && old?.rows.every(other => other.group !== row.group);
       for (const row of rows.filter(isNew)) addEvent(`node ${id} has joined ${groupOf(row)}`);
     }

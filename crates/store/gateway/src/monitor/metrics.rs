@@ -118,7 +118,9 @@ fn add_voters_up(
     samples.gauge("synod_server_voters_up", help, &[("group", group)], up.len() as f64);
 
     let Some((registry, links)) = cluster else { return };
-    let connected = links.connected(up);
+    let seen = as_seen_by(status);
+    let connected =
+        links.connected(up.into_iter().filter(|node| seen.has_caught_up(*node)).collect());
     let voters = membership.voters.keys();
     let voters = voters.map(|&node| Voter { node, is_up: connected.contains(&node) }).collect();
     let tolerated = tolerance(registry, [voters]);
@@ -137,8 +139,13 @@ fn add_voters_up(
 /// Returns the voters that work, as far as the leader with this `status` knows.
 fn working_voters(status: &NodeStatus) -> Vec<NodeId> {
     let Some(membership) = &status.replica.consensus.membership else { return Vec::new() };
-    let seen = GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))]);
+    let seen = as_seen_by(status);
     membership.voters.keys().copied().filter(|node| seen.is_working(*node)).collect()
+}
+
+/// Returns what one replica's `status` shows of its group.
+fn as_seen_by(status: &NodeStatus) -> GroupStatus {
+    GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))])
 }
 
 /// Returns which of the working voters reach each other, in the groups that the node leads.

@@ -66,7 +66,7 @@ impl StoreMonitor {
         }
     }
 
-    /// Adds the expiry of `certificates` to the metrics.
+    /// Adds the expiry of `certificates` to the metrics. The node is not ready once they have expired.
     #[must_use]
     pub fn with_certificates(self, certificates: Option<Arc<Certificates>>) -> Self {
         Self { certificates, ..self }
@@ -89,6 +89,15 @@ impl Monitor for StoreMonitor {
         Box::pin(async {
             // Without a node, only the gateway's own client decides.
             let Some((_, prober)) = &self.node else { return Vec::new() };
+
+            // The prober's open connections outlive the certificate, but no new client could connect.
+            if let Some(certificates) = &self.certificates
+                && certificates.expires_at() <= SystemTime::now()
+                && let Some(warning) = certificates.expiry_warning()
+            {
+                return vec![format!("it {warning}")];
+            }
+
             match prober.ask().await {
                 Ok(probe) => probe.obstacles().await,
                 Err(cause) => vec![cause],

@@ -226,7 +226,7 @@ fn state(view: &Overview, node: NodeId) -> &'static str {
         return "leaving";
     }
     if !view.is_up(node) {
-        return if view.is_silent(node) { "not-reached" } else { "down" };
+        return view.absence(node);
     }
     let Some(gid) = view.registry.set_of(node) else { return "spare" };
 
@@ -359,8 +359,8 @@ async fn remove(
     if !view.registry.retired.contains(&node) {
         let blocks_first_set =
             |finding: &Finding| finding.set == FIRST_SET && has_no_majority(&view, finding);
-        if findings(&view).iter().any(blocks_first_set) {
-            return Err(AdminError::from(RemovalRefusal::NoMajority(FIRST_SET)).into());
+        if let Some(finding) = findings(&view).into_iter().find(blocks_first_set) {
+            return Err(CliError::new(Exit::Refused, format!("not applied: {}", finding.text)));
         }
         admin.remove(node).await?;
         wait_until_retired(admin, node, wait).await?;
@@ -470,9 +470,10 @@ Examples:
   synod node list
   synod node list --addr db1:7001 -o json
 
-A node is up, down, not-reached, a spare without replicas, a learner that does not vote yet, or
-leaving. * marks the leader of a group. VERSION and WIRE are the release and the wire versions that
-it last reported. The lines below the table name the step in progress, or why none is possible.";
+A node is up, down, not-reached, failing although it answers, a spare without replicas, a learner
+that does not vote yet, or leaving. * marks the leader of a group. VERSION and WIRE are the release
+and the wire versions that it last reported. The lines below the table name the step in progress, or
+why none is possible.";
 
 const SAFE_TO_STOP_HELP: &str = "\
 Examples:
@@ -480,8 +481,8 @@ Examples:
   synod node safe-to-stop 2 --wait 0s
 
 A node is safe to stop if each group in which it votes has a majority of other voters that have
-all that was committed, have room, and reach each other. In a group that refuses writes anyway, they
-need no room. The command stops nothing and reserves nothing: stop one node at a time. A node that
+all that was committed, have room, and reach each other. If no majority has room anyway, they need
+none. The command stops nothing and reserves nothing: stop one node at a time. A node that
 is stopping counts as up, so wait until its process has exited.
 
 Exit codes: 0 safe, 1 not safe when --wait has passed, 3 no such node, 4 never safe because the node

@@ -41,7 +41,7 @@ pub(crate) struct StartFlags {
     /// Join the cluster of these nodes or, if all of them are new and this is one, found it.
     #[arg(long, env = "SYNOD_JOIN", value_name = "ADDR,...", value_delimiter = ',')]
     join: Vec<HostPort>,
-    /// Never found a cluster, and join only this one. Add this once `synod status` has printed the id.
+    /// Join only the cluster with this id, and never found one. Add this once `synod status` has printed the id.
     #[arg(long, env = "SYNOD_CLUSTER", value_name = "ID", value_parser = parse_cluster)]
     cluster: Option<ClusterId>,
     /// Keep the node's data in this directory, which is created if it is missing.

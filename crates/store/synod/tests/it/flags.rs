@@ -45,7 +45,7 @@ fn only_settings_of_nodes_and_connections_have_variables() {
                 "help" | "version" | "output" => false,
                 // `bench` writes keys, so it must not pick up a real store.
                 "addr" => name != "bench",
-                "timeout" | "certs" | "config" | "data" | "history-file" => true,
+                "cluster" | "timeout" | "certs" | "config" | "data" | "history-file" => true,
                 _ => name == "start" || name == "serve",
             };
             let expected =

@@ -439,3 +439,30 @@ fn offline_tools_read_each_replica() {
     }
     assert_fails(&host.run("wal dump data-1"), EXIT_USAGE, "data-1/group-1, data-1/registry");
 }
+
+#[test]
+fn cluster_id_from_status_keeps_nodes_and_clients_from_any_other_cluster() {
+    let mut machines = Machines::launch(1);
+    let status = machines.run_ok("status");
+    let id = status.lines().find_map(|line| line.strip_prefix("cluster id: ")).expect(&status);
+    machines.run_ok(&format!("--cluster {id} put key value"));
+
+    // With the id, the node waits for its cluster after the loss of its disk.
+    machines.lose(&[1]);
+    let mut node = machines.spawn(&format!("{} --cluster {id}", machines.line(1)));
+    node.wait_for_output(&format!("waits for a node of cluster {id}"));
+    drop(node);
+
+    // Without it, the node founds another, which a client with the id does not use.
+    machines.start([1]);
+    let output = machines.run(&format!("put key value --cluster {id}"));
+    assert_fails(&output, EXIT_ENVIRONMENT, "leads to another cluster");
+    assert_fails(&machines.run("get key --cluster production"), EXIT_USAGE, "hexadecimal");
+}
+
+#[test]
+fn node_on_ipv4_says_what_to_change_if_its_address_is_ipv6() {
+    let machines = Machines::unstarted(1);
+    let line = "start --listen 0.0.0.0:0 --advertise [fd00::1]:7001 --single-node --insecure";
+    machines.spawn(line).wait_for_output("has only IPv6 addresses: use --listen [::]:");
+}

@@ -160,12 +160,14 @@ fn action(matches: &ArgMatches, words: &[String], format: Format) -> Result<Acti
     }
 
     // The shell's client serves only keys, and only with the shell's own settings.
-    if !KvCommand::has_subcommand(name) || ["addr", "timeout", "config"].into_iter().any(is_given) {
+    let settings = ["addr", "cluster", "timeout", "config"];
+    if !KvCommand::has_subcommand(name) || settings.into_iter().any(is_given) {
         // Here a dash is a value, but the child would store its standard input instead.
         if KvCommand::has_subcommand(name)
             && KvCommand::from_arg_matches(matches)?.dash_value().is_some()
         {
-            let message = "the value - needs the shell's own --addr, --timeout and --config";
+            let message =
+                "the value - needs the shell's own --addr, --cluster, --timeout and --config";
             return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
         }
 

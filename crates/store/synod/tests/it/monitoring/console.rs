@@ -54,7 +54,7 @@ fn page_fits_both_widths_and_schemes_and_loads_nothing_from_elsewhere() {
 
 #[test]
 #[ignore = "long"]
-fn page_shows_the_load_on_other_nodes_and_moved_shards() {
+fn page_shows_the_load_on_other_nodes_and_moved_and_unserved_shards() {
     let Some(mut browser) = Browser::start() else { return };
     let mut nodes = Nodes::launch();
     nodes.start(4);
@@ -74,6 +74,11 @@ fn page_shows_the_load_on_other_nodes_and_moved_shards() {
     wait_until("the metrics count the moves", || {
         nodes.metric(4, "synod_shard_moves_total{group=\"2\"}") == Some(128.0)
     });
+
+    // The second group loses its majority.
+    nodes.running.retain(|machine, _| ![5, 6].contains(machine));
+    browser.wait_for("$('#legend').textContent.includes('128 not served')");
+    browser.wait_for("$('#findings').textContent.includes('the keys of group 1 still work')");
 }
 
 #[test]
