@@ -25,13 +25,18 @@ pub(crate) trait Ping: Send + Sync {
     fn is_healthy(&self, reply: Incoming) -> bool;
 }
 
-/// A [`Ping`] for a service with requests of type `Q` and replies of type `R`.
-pub(crate) struct TypedPing<Q, R> {
-    pub(crate) request: fn() -> Q,
+/// A [`Ping`] for a service with replies of type `R`. The function `F` makes the request.
+pub(crate) struct TypedPing<F, R> {
+    pub(crate) request: F,
     pub(crate) is_healthy: fn(R) -> bool,
 }
 
-impl<Q: Serialize + Send + 'static, R: 'static> Ping for TypedPing<Q, R> {
+impl<F, Q, R> Ping for TypedPing<F, R>
+where
+    F: Fn() -> Q + Send + Sync,
+    Q: Serialize + Send + 'static,
+    R: 'static,
+{
     fn request(&self) -> Outgoing {
         Outgoing::new((self.request)())
     }
@@ -87,6 +92,11 @@ impl Keepalive {
             // The timeout starts again if the server has answered a ping in the meantime.
             heard_at = self.answered_between(heard_at, period.end)?;
         }
+    }
+
+    /// Returns whether the latest answer to a ping is less than `age` old.
+    pub(crate) fn has_answer_within(&self, age: Duration) -> bool {
+        lock(&self.answered_at).is_some_and(|answered_at| answered_at.elapsed() < age)
     }
 
     /// Returns the time of the latest answer to a ping, if it is after `start` and before `end`.

@@ -225,7 +225,11 @@ impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
     ///
     /// The caller must leave one of the connection's requests in flight free for the ping.
     #[must_use]
-    pub fn with_keepalive(self, ping: fn() -> Q, is_healthy: fn(R) -> bool) -> Self {
+    pub fn with_keepalive(
+        self,
+        ping: impl Fn() -> Q + Send + Sync + 'static,
+        is_healthy: fn(R) -> bool,
+    ) -> Self {
         Self { ping: Some(Arc::new(TypedPing { request: ping, is_healthy })), ..self }
     }
 
@@ -472,6 +476,8 @@ impl Shared {
         };
 
         let should_close = match error {
+            // The server is only slow, and other calls on this connection may still get their replies.
+            CallError::TimedOut if connection.keepalive.has_answer_within(limits.timeout) => false,
             CallError::TimedOut => {
                 connection.on_timeout(sent_at, limits) && !connection.is_behind_long_call(sent_at)
             }

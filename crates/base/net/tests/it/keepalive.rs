@@ -72,3 +72,18 @@ async fn timeout_counts_from_the_answer_to_the_ping_of_another_attempt() {
     let ((), time) = tokio::join!(first, second);
     assert_eq!(time.as_millis(), 10 + 200);
 }
+
+#[tokio::test(start_paused = true)]
+async fn impatient_callers_do_not_close_the_connection_to_a_slow_server() {
+    let Connected { faults: _faults, server: _server, peers } =
+        connected(MemoryNetwork::new()).await;
+    let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);
+
+    let impatient = async {
+        for _ in 0..net::limits::MAX_CONSECUTIVE_TIMEOUTS {
+            time_to_give_up(&peers, Duration::from_secs(1)).await;
+        }
+    };
+    let (time, ()) = tokio::join!(time_to_give_up(&peers, Duration::from_secs(10)), impatient);
+    assert_eq!(time.as_secs(), 10);
+}
