@@ -108,7 +108,7 @@ impl Client {
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.store = self.store.with_timeout(timeout);
-        self.transactions.timeout = timeout;
+        self.transactions = self.transactions.with_timeout(timeout);
         self
     }
 
