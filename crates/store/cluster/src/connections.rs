@@ -16,7 +16,7 @@ use txn2pc::TxnHandle;
 
 use crate::{
     health::{Activity, GroupStatus, NoReply, OldestPrepared},
-    message::{self, CALL_TIMEOUT, Failure, Reply, Request},
+    message::{self, CALL_TIMEOUT, CHANGE_TIMEOUT, Failure, Reply, Request},
     overview::{Contacts, GroupReport, Overview, ShardsReport},
     registry::{Command, FIRST_SET, GroupId, Refusal, Registry},
     room::Room,
@@ -274,8 +274,23 @@ impl Connections {
         node: Option<NodeId>,
         command: &Command,
     ) -> Option<Result<(), Refusal>> {
-        let response = self.registry_client(known, node).submit(command.clone()).await.ok()?;
-        Some(response.0)
+        let mut client = self.registry_client(known, node);
+        client.timeout = CHANGE_TIMEOUT;
+
+        // Slow disks delay a command, but no read. So a read shows whether the wait is worthwhile.
+        let loss_of_majority = async {
+            loop {
+                sleep(CALL_TIMEOUT).await;
+                if self.read(known, node).await.is_none() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            response = client.submit(command.clone()) => Some(response.ok()?.0),
+            () = loss_of_majority => None,
+        }
     }
 
     /// Asks every node and replica once, at the addresses of `book`. If the caller is a node, this also

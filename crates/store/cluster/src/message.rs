@@ -31,7 +31,7 @@ pub(crate) const NO_ID: NodeId = NodeId(0);
 /// The time limit of a call that a node answers from its memory.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit of a call that changes the registry.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node goes by [`Request::Restoring`]. A restore that is killed does not say that it has ended.
 pub(crate) const RESTORE_LEASE: Duration = Duration::from_secs(30);
 
