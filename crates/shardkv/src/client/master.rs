@@ -14,9 +14,9 @@ use crate::limits::Limits;
 /// The delay after a failed call.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The timeout for getting a client id, which includes a write to the shardmaster's log. The unit is
-/// [`Limits::master_timeout`].
-const REGISTER_TIMEOUTS: u32 = 4;
+/// The timeout for getting a client id, which includes a write to the shardmaster's log. That write
+/// may wait for two syncs of a slow disk. The unit is [`Limits::master_timeout`].
+const REGISTER_TIMEOUTS: u32 = 8;
 
 /// For this long after a failed renewal, requests use the old id without waiting for another
 /// renewal. The unit is [`Limits::master_timeout`].
