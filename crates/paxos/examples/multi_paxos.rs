@@ -103,7 +103,7 @@ impl Core for Node {
                 (_, Reply::Fetch(values)) => self.on_fetch_reply(values, fx),
                 (_, Reply::Command(_)) => {} // Only clients get this.
             },
-            Input::CallFailed { .. } | Input::DiskHealthy(_) => {}
+            Input::CallFailed { .. } | Input::DiskHealth(_) => {}
         }
         self.deliver(fx);
     }

@@ -202,7 +202,7 @@ pub struct Tuning {
     pub probe_timeout: Duration,
     /// The time a proposal may stay undecided before the leader reports itself unhealthy, not
     /// counting the transfer of large values. A new leader also steps down if its catch-up makes no
-    /// progress for this long. Default: 1 s.
+    /// progress for this long. Neither applies to a delay that slow disks cause. Default: 1 s.
     pub stall_timeout: Duration,
     /// The time a leader waits to piggyback newly chosen slots on an `Accept`. If no `Accept` is
     /// sent in that time, a heartbeat announces the slots.
@@ -213,7 +213,8 @@ pub struct Tuning {
     /// recovered values at once as fit into this many full batches.
     ///
     /// Default: 2. A limit of 4 halved the batch size and cost a sixth more CPU time per command at
-    /// 256 clients.
+    /// 256 clients. A leader with a slow disk adds a batch each half second, up to
+    /// [`max_in_flight_per_peer`](Self::max_in_flight_per_peer).
     pub max_in_flight_batches: usize,
     /// The maximum number of undecided slots in `Explicit` mode. In `Append` mode, the maximum
     /// distance between a new proposal and the oldest undecided one. Default: 1,024.

@@ -45,7 +45,7 @@ mod validation;
 
 use std::sync::Arc;
 
-use protocol::{CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time};
+use protocol::{CallId, Core, DiskHealth, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time};
 
 pub use lease::MAX_CLOCK_DRIFT_PERCENT;
 pub use message::{
@@ -137,6 +137,8 @@ pub struct Paxos {
     is_started: bool,
     /// Whether the node was removed by a forced membership; see [`Output::LeftBehind`].
     is_left_behind: bool,
+    /// The health of this node's disk, as the driver has last reported it.
+    disk: DiskHealth,
     /// The time of the latest step.
     now: Time,
 }
@@ -173,7 +175,7 @@ impl Core for Paxos {
             }
             Input::Reply(reply) => self.on_reply(now, reply, fx),
             Input::CallFailed { to, call } => self.on_call_failed(now, to, call, fx),
-            Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
+            Input::DiskHealth(health) => self.disk = health,
             Input::Wake => self.on_wake(now, fx),
         }
     }
@@ -512,6 +514,7 @@ impl Paxos {
             replication: Replication::default(),
             is_started: false,
             is_left_behind,
+            disk: DiskHealth::Fast,
             now: Time::ZERO,
             membership,
             acceptor,

@@ -433,7 +433,7 @@ pub use library::{
 #[cfg(feature = "files")]
 pub use library::{file_storage::FileStorage, snapshot_file::SnapshotFile};
 pub use production::{founding, notice, replace, snapshot};
-pub use protocol::{DiskId, NodeId, Rng, Time};
+pub use protocol::{DiskHealth, DiskId, NodeId, Rng, Time};
 pub use value::Value;
 /// The crate below [`FileStorage`], for its options.
 #[cfg(feature = "files")]

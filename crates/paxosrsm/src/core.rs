@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use net::Caller;
 use paxos::notice::Throttle;
-use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
+use protocol::{CallId, Core, DiskHealth, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
     Members,
@@ -93,7 +93,7 @@ pub struct Replica<C> {
     clock: GroupClock,
     /// The group's Unix time at [`Time::ZERO`], while it has a time.
     group_epoch: Option<Duration>,
-    is_disk_stalled: bool,
+    disk: DiskHealth,
     /// Whether the state lacks a committed command. The replica then ignores all inputs.
     has_missed_command: bool,
     /// Whether this replica was the leader at the end of the last step.
@@ -405,7 +405,7 @@ impl<C: Consensus> Replica<C> {
             space: SpaceState::default(),
             clock: GroupClock::default(),
             group_epoch: None,
-            is_disk_stalled: false,
+            disk: DiskHealth::Fast,
             has_missed_command: false,
             was_leader: false,
             reported_leader: None,
@@ -610,9 +610,9 @@ impl<C: Consensus> Core for Replica<C> {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => self.on_reply(now, peer_reply, fx),
             Input::CallFailed { to, call } => self.on_call_failed(now, to, call, fx),
-            Input::DiskHealthy(healthy) => {
-                self.is_disk_stalled = !healthy;
-                self.step_consensus(now, Input::DiskHealthy(healthy), fx);
+            Input::DiskHealth(health) => {
+                self.disk = health;
+                self.step_consensus(now, Input::DiskHealth(health), fx);
             }
             Input::Wake => self.on_wake(now, fx),
         }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::{Caller, Denied};
 use paxos::agreement::GroupIdentity;
-use protocol::{Histogram, Immediate, NodeId};
+use protocol::{DiskHealth, Histogram, Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -307,8 +307,8 @@ pub struct ReplicaStatus {
     pub state_overhead: Overhead,
     /// The latest measurement of the node's memory, if that has a limit.
     pub memory: Option<MemoryUse>,
-    /// Whether a record has been waiting too long for the disk.
-    pub is_disk_stalled: bool,
+    /// How well the disk keeps up with this replica's log.
+    pub disk: DiskHealth,
     /// Whether this replica has reached its disk reserve, its quota or its memory limit.
     pub is_full: bool,
     /// The number of times since the process started that this replica took up another leader.

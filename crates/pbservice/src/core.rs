@@ -21,7 +21,7 @@ mod timing;
 
 use std::cmp::Ordering;
 
-use protocol::{CallId, Core, Effects, Fork, ForkToken, Input, Responder, Time};
+use protocol::{CallId, Core, DiskHealth, Effects, Fork, ForkToken, Input, Responder, Time};
 use viewservice::{Member, Pinger, PingerEvent, View, ViewNum, ViewRole};
 use wal::space::WriteBudget;
 
@@ -63,8 +63,8 @@ pub struct Replica {
     /// A primary then rejects client requests until the view service confirms `view` or sends a newer
     /// view.
     is_view_in_doubt: bool,
-    /// While set, client requests are rejected as busy.
-    is_disk_stalled: bool,
+    /// While the disk is stalled, client requests are rejected as busy.
+    disk: DiskHealth,
     budget: WriteBudget,
 }
 
@@ -152,7 +152,7 @@ impl Replica {
             sessions: self.state.sessions().len() as u64,
             last: self.last_op_num(),
             confirmed: self.confirmed_op_num(),
-            is_disk_stalled: self.is_disk_stalled,
+            disk: self.disk,
             is_full: self.budget.is_full(),
         }
     }
@@ -205,7 +205,7 @@ impl Replica {
             Some(EarlyRejection::NotPrimary(self.view.number))
         } else if let Some(known) = primary.deposed_by() {
             Some(EarlyRejection::NotPrimary(known))
-        } else if self.is_disk_stalled {
+        } else if self.disk.is_stalled() {
             Some(EarlyRejection::Busy)
         } else {
             None
@@ -343,7 +343,7 @@ impl Core for Replica {
             Input::CallFailed { to, call } => self.on_call_failed(now, to, call),
             // Reject client requests while the disk is stalled, because their replies would only pile
             // up. Pings wait for the disk too, so a long stall leads to a view change.
-            Input::DiskHealthy(is_healthy) => self.is_disk_stalled = !is_healthy,
+            Input::DiskHealth(health) => self.disk = health,
             Input::Wake => self.on_timer(now, fx),
         }
     }
@@ -368,7 +368,7 @@ impl Fork for Replica {
             state: self.state.clone(),
             persister: self.persister.clone(),
             is_view_in_doubt: self.is_view_in_doubt,
-            is_disk_stalled: self.is_disk_stalled,
+            disk: self.disk,
             budget: self.budget.clone(),
         }
     }

@@ -1,7 +1,7 @@
 //! Commands, stream items, requests, replies, outputs and log records.
 
 use bytes::Bytes;
-use protocol::{Immediate, NodeId, SeqNum};
+use protocol::{DiskHealth, Immediate, NodeId, SeqNum};
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use viewservice::{Incarnation, Member, View, ViewNum};
 
@@ -394,8 +394,8 @@ pub struct Status {
     pub last: OpNum,
     /// The last op number that the backup has confirmed.
     pub confirmed: OpNum,
-    /// Whether a record has been waiting too long for the disk.
-    pub is_disk_stalled: bool,
+    /// How well the disk keeps up with the log.
+    pub disk: DiskHealth,
     /// Whether the server is out of space. As primary it then refuses all writes but deletes.
     pub is_full: bool,
 }

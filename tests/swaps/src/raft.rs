@@ -280,7 +280,7 @@ impl Core for RaftCore {
                 }
             }
             Input::CallFailed { to, .. } => self.node.report_unreachable(raft_id(to)),
-            Input::Reply(_) | Input::DiskHealthy(_) => {}
+            Input::Reply(_) | Input::DiskHealth(_) => {}
             Input::Wake => self.on_wake(now, fx),
         }
     }

@@ -16,7 +16,8 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use protocol::{
-    Action, CallId, Core, DurableCore, Log, Lsn, NodeId, SuspendedTime, SyncMonitor, Time, record,
+    Action, CallId, Core, DiskHealth, DurableCore, Log, Lsn, NodeId, SuspendedTime, SyncMonitor,
+    Time, record,
 };
 use serde::Serialize;
 use tokio::{
@@ -27,7 +28,7 @@ use tokio::{
 use self::pending_replies::PendingReplies;
 use crate::{
     CallError,
-    limits::{DISK_STALL_TIMEOUT, MAX_BUSY_TIME, MAX_REQUEST_BATCH},
+    limits::{DISK_HANG_TIMEOUT, DISK_STALL_TIMEOUT, MAX_BUSY_TIME, MAX_REQUEST_BATCH},
 };
 
 /// The record buffer is freed after use if its capacity exceeds this many bytes.
@@ -225,11 +226,12 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 self.node.on_request(now, request_id, peer, request);
             }
 
+            let previous_health = self.sync_monitor.health();
             let health_change =
                 self.sync_monitor.update(now, self.node.saved_lsn(), self.node.durable_lsn());
-            if let Some(is_healthy) = health_change {
-                log_disk_health(is_healthy);
-                self.node.on_disk_health(now, is_healthy);
+            if let Some(health) = health_change {
+                log_disk_health(previous_health, health);
+                self.node.on_disk_health(now, health);
                 has_input = true;
             }
 
@@ -262,11 +264,18 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
     }
 }
 
-fn log_disk_health(is_healthy: bool) {
-    if is_healthy {
-        tracing::info!("the disk has caught up");
-    } else {
-        tracing::warn!("the disk is slow: a sync is taking more than {DISK_STALL_TIMEOUT:?}");
+/// Logs a change of the disk's health. A slow disk stalls with each sync, which is logged only once.
+fn log_disk_health(previous: DiskHealth, health: DiskHealth) {
+    match (previous, health) {
+        (_, DiskHealth::Hung) => {
+            tracing::error!("the disk hangs: a sync is taking more than {DISK_HANG_TIMEOUT:?}");
+        }
+        (DiskHealth::Hung, _) => tracing::info!("the disk takes writes again"),
+        (DiskHealth::Fast, _) => {
+            tracing::warn!("the disk is slow: a sync is taking more than {DISK_STALL_TIMEOUT:?}");
+        }
+        (_, DiskHealth::Fast) => tracing::info!("the disk is fast again"),
+        (_, DiskHealth::Slow | DiskHealth::Stalled) => {}
     }
 }
 

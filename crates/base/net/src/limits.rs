@@ -86,7 +86,7 @@ pub const MAX_REQUEST_BATCH: usize = 1024;
 /// How long a core that always has input runs before it lets the other tasks of its thread run.
 pub const MAX_BUSY_TIME: Duration = Duration::from_millis(10);
 
-pub use protocol::DISK_STALL_TIMEOUT;
+pub use protocol::{DISK_HANG_TIMEOUT, DISK_STALL_TIMEOUT};
 
 /// The time allowed for connecting to a peer, including the handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

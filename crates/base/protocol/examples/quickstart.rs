@@ -48,7 +48,7 @@ impl Core for IdAllocator {
             Input::Request { responder, request: Request::Count } => {
                 fx.reply_immediately(responder, Estimate(self.allocated));
             }
-            Input::Reply(_) | Input::CallFailed { .. } | Input::DiskHealthy(_) | Input::Wake => {}
+            Input::Reply(_) | Input::CallFailed { .. } | Input::DiskHealth(_) | Input::Wake => {}
         }
     }
 

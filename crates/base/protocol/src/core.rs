@@ -5,7 +5,7 @@
 
 use std::{collections::VecDeque, fmt::Debug};
 
-use crate::{CallId, Lsn, NodeId, Time};
+use crate::{CallId, DiskHealth, Lsn, NodeId, Time};
 
 /// The deterministic, I/O-free logic of one participant in a protocol.
 ///
@@ -48,8 +48,8 @@ pub enum Input<C: Core> {
         /// The failed call.
         call: CallId,
     },
-    /// A record has waited too long for its sync (`false`), or the disk has recovered (`true`).
-    DiskHealthy(bool),
+    /// The health of the disk has changed. A core starts with a [fast](DiskHealth::Fast) disk.
+    DiskHealth(DiskHealth),
     /// The deadline has passed, or the core has just started. After this step, [`Core::deadline`]
     /// must be `None` or in the future.
     Wake,

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use crate::{
-    Action, CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time,
+    Action, CallId, Core, DiskHealth, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time,
     core::{Loopback, Origin},
 };
 
@@ -107,9 +107,9 @@ impl<C: Core> DurableCore<C> {
         self.step(now, Input::CallFailed { to, call });
     }
 
-    /// Reports that the disk has stalled or recovered.
-    pub fn on_disk_health(&mut self, now: Time, is_healthy: bool) {
-        self.step(now, Input::DiskHealthy(is_healthy));
+    /// Reports that the health of the disk has changed.
+    pub fn on_disk_health(&mut self, now: Time, health: DiskHealth) {
+        self.step(now, Input::DiskHealth(health));
     }
 
     /// Runs the core's timers. Call this once at startup, and whenever the deadline has passed.

@@ -65,6 +65,7 @@
 
 pub mod codec;
 mod core;
+mod disk_health;
 mod durable_core;
 mod histogram;
 mod ids;
@@ -74,9 +75,12 @@ mod rng;
 mod suspend;
 
 pub use core::{Action, Core, Effects, Immediate, Input, MessageMap, PeerReply, Responder};
+pub use disk_health::{
+    DISK_HANG_TIMEOUT, DISK_STALL_TIMEOUT, DiskHealth, SLOW_DISK_PERIOD, SyncMonitor,
+};
 pub use durable_core::{DurableCore, Fork, ForkToken};
 pub use histogram::Histogram;
 pub use ids::{CallId, ClusterId, DiskId, Gid, Lsn, NodeId, SeqNum, Time};
-pub use log::{DISK_STALL_TIMEOUT, Log, SyncMonitor};
+pub use log::Log;
 pub use rng::Rng;
 pub use suspend::SuspendedTime;

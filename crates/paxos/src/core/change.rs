@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use protocol::{NodeId, Responder, Time};
+use protocol::{DiskHealth, NodeId, Responder, Time};
 
 use super::{Fx, Output, Paxos, RequestError, Role, RoleChangeReason, refuse};
 use crate::{ChangeError, Membership, MembershipChange, Mode};
@@ -214,10 +214,10 @@ impl Paxos {
     fn is_healthy_member(&self, now: Time, node: NodeId) -> bool {
         let Some(peer) = self.replication.peers.get(&node) else {
             // The only member that is no peer is this leader.
-            return self.election.is_disk_healthy;
+            return self.disk != DiskHealth::Hung && !self.has_quorum_with_better_disks(now);
         };
         now < peer.last_reply_at.plus(self.config.tuning.election_timeout)
-            && !peer.is_disk_stalled
+            && !peer.is_disk_stalled()
             && peer.lag.is_some_and(|slots| slots <= MAX_VOTER_LAG_SLOTS)
     }
 }

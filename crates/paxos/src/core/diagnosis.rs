@@ -42,7 +42,7 @@ impl Paxos {
                 }
             }
             _ if now.since(since) < timeout * LASTING_TIMEOUTS => return,
-            _ if !self.election.is_disk_healthy => NoLeader::DiskStalled,
+            _ if self.disk.is_stalled() => NoLeader::DiskStalled,
             _ if self.membership.is_quorum(answers) => return,
             _ => NoLeader::NoQuorum(self.other_voters().filter(|voter| !answers(*voter)).collect()),
         };

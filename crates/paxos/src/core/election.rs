@@ -2,7 +2,7 @@
 //!
 //! A follower probes its leader. Only replies to these probes count as contact, so a leader that
 //! can send but not receive is replaced. So is a leader that reports itself unhealthy because it
-//! lost its quorum or its disk stalled.
+//! lost its quorum, or because the others have better disks.
 //!
 //! On a timeout, a follower first runs a pre-vote (Raft thesis, section 9.6). It campaigns only if
 //! a quorum replies and no reply names a healthy leader. A node that returns from a partition
@@ -13,9 +13,12 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time};
+use protocol::{CallId, DiskHealth, NodeId, PeerReply, Responder, Rng, Time};
 
-use super::{Fx, Output, Paxos, Probe, ProbeReply, Role, RoleChangeReason, timeouts::with_backoff};
+use super::{
+    Fx, Output, Paxos, Probe, ProbeReply, Role, RoleChangeReason,
+    timeouts::{MAX_DOUBLINGS, with_backoff},
+};
 use crate::{Config, Membership, Slot, agreement::Ballot};
 
 /// The range of the election timeout when there is evidence that the leader is gone, such as a
@@ -74,7 +77,6 @@ pub(super) struct Election {
     /// The latest unanswered probe of the leader.
     pending_probe: Option<PendingProbe>,
     pre_vote: Option<PreVote>,
-    pub(super) is_disk_healthy: bool,
     /// See [`LocalRequest::Resign`](super::LocalRequest::Resign).
     pub(super) has_resigned: bool,
     /// The time since which the application has been [behind](Paxos::set_behind) without a break.
@@ -118,6 +120,7 @@ struct PreVote {
     /// The peers that replied.
     replies: BTreeSet<NodeId>,
     has_healthy_leader: bool,
+    /// Whether a peer is campaigning, and this node's disk is no better than that peer's.
     has_candidate: bool,
     /// The log length that the replies require of a candidate. If this node lacks an earlier slot,
     /// it postpones its campaign.
@@ -128,10 +131,10 @@ struct PreVote {
 
 impl PreVote {
     /// Notes the reply of `peer` to the probe `call`.
-    fn on_reply(&mut self, peer: NodeId, call: CallId, reply: &ProbeReply) {
+    fn on_reply(&mut self, peer: NodeId, call: CallId, reply: &ProbeReply, own_disk: DiskHealth) {
         self.pending_calls.retain(|pending| *pending != call);
         self.replies.insert(peer);
-        self.has_candidate |= reply.is_campaigning;
+        self.has_candidate |= reply.is_campaigning && !own_disk.is_better_than(reply.disk);
         self.has_healthy_leader |= reply.healthy_leader.is_some();
 
         // A candidate should be close behind this peer, and should not need its snapshot.
@@ -156,7 +159,6 @@ impl Election {
             probe_at: Time::ZERO,
             pending_probe: None,
             pre_vote: None,
-            is_disk_healthy: true,
             has_resigned: false,
             behind_since: None,
             gave_way_at: None,
@@ -259,9 +261,8 @@ impl Election {
     /// Gives a candidate time for the next promise or page. The time doubles with each failed ballot
     /// in the group, until it suffices for slow links and disks.
     pub(super) fn restart_campaign_timer(&mut self, now: Time, config: &Config) {
-        let timeout = config.tuning.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR;
         let failures = self.ballots_without_leader.saturating_sub(1);
-        self.timeout_at = now.plus(with_backoff(timeout, failures));
+        self.timeout_at = now.plus(campaign_timeout(failures, config));
     }
 
     /// Shortens the election timeout because there is probably no leader.
@@ -288,6 +289,11 @@ impl Election {
             None => self.timeout_at,
         }
     }
+}
+
+/// Returns the time that a candidate waits for a promise after `failures` failed ballots.
+fn campaign_timeout(failures: u32, config: &Config) -> Duration {
+    with_backoff(config.tuning.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR, failures)
 }
 
 impl Paxos {
@@ -414,6 +420,13 @@ impl Paxos {
 
     /// Handles the election timers of the current role.
     pub(super) fn tick_election(&mut self, now: Time, fx: &mut Fx) {
+        // A candidate's `Prepare`s wait for its own disk, and the other disks may be as slow. So its
+        // timeout is the longest one, and runs from the end of the stall. That delays no node with a
+        // better disk, because such a node does not wait for this candidate.
+        if matches!(self.role, Role::Candidate(_)) && self.disk == DiskHealth::Stalled {
+            self.election.timeout_at = now.plus(campaign_timeout(MAX_DOUBLINGS, &self.config));
+        }
+
         match &self.role {
             Role::Leader(leader) => self.tick_leader(now, leader.watermark().slots.start, fx),
             Role::Candidate(_) if now >= self.election.timeout_at => {
@@ -436,7 +449,11 @@ impl Paxos {
     fn tick_leader(&mut self, now: Time, start: Slot, fx: &mut Fx) {
         let needed = self.next_needed();
         let progress = self.election.last_catch_up_progress;
-        let is_on_track = needed != progress.needed || needed >= start;
+        // The leader fetches a page only once the previous page is durable. That delay is no reason
+        // to step down, unless the others have better disks.
+        let is_as_slow_as_others =
+            self.disk == DiskHealth::Stalled && !self.has_quorum_with_better_disks(now);
+        let is_on_track = needed != progress.needed || needed >= start || is_as_slow_as_others;
         if is_on_track && !self.delivery.is_paused {
             self.election.last_catch_up_progress = CatchUpProgress { needed, advanced_at: now };
         } else if self.delivery.is_paused
@@ -497,8 +514,9 @@ impl Paxos {
     fn send_pre_vote(&mut self, now: Time, fx: &mut Fx) {
         self.diagnose_pre_vote(now, fx);
         self.election.is_leader_suspected = true;
-        if !self.election.is_disk_healthy {
-            // A candidate must sync its own promise, so this node could not win an election.
+        if self.disk.is_stalled() {
+            // A candidate must sync its own promise, so this node could not win an election now. A
+            // disk that is only slow catches up soon, because a group without a leader writes little.
             self.election.pre_vote = None;
             self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
             return;
@@ -580,8 +598,8 @@ impl Paxos {
             floor: self.chosen_log.floor(),
             membership: self.durable_membership(self.config.me),
             votes: self.known_votes.report(),
-            is_campaigning: matches!(self.role, Role::Candidate(_))
-                && self.election.is_disk_healthy,
+            is_campaigning: matches!(self.role, Role::Candidate(_)),
+            disk: self.disk,
         };
         fx.reply_immediately(responder, reply);
     }
@@ -607,7 +625,7 @@ impl Paxos {
         if let Some(pre_vote) = &mut self.election.pre_vote
             && pre_vote.pending_calls.contains(&call)
         {
-            pre_vote.on_reply(origin.from(), call, reply);
+            pre_vote.on_reply(origin.from(), call, reply, self.disk);
             if pre_vote.pending_calls.is_empty() {
                 self.finish_pre_vote(now, fx);
             }

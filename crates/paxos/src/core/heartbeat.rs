@@ -1,13 +1,13 @@
 //! Heartbeats, with which a leader announces chosen slots and learns how its followers are doing.
 //!
 //! Without the replies, a leader that is cut off from the majority would keep leading, and its clients
-//! would wait in vain. A reply also says how far the follower has committed, and whether its disk
+//! would wait in vain. A reply also says how far the follower has committed, and how well its disk
 //! works.
 //!
 //! The same messages confirm the leadership for reads (`read_index`), and ask for and grant leases
 //! (`lease`).
 
-use protocol::{NodeId, Responder, Time};
+use protocol::{DiskHealth, NodeId, Responder, Time};
 
 use super::{Fx, Heartbeat, HeartbeatReply, Ignored, Paxos, ignore, replication::Progress};
 
@@ -66,7 +66,7 @@ impl Paxos {
             is_behind: self.election.behind_since.is_some(),
             committed: self.chosen_log.committed(),
             membership: self.durable_membership(self.config.me),
-            is_disk_healthy: self.election.is_disk_healthy && !self.is_backlog_full(),
+            disk: if self.is_backlog_full() { DiskHealth::Hung } else { self.disk },
             done: self.instances.done(),
         };
         fx.reply_immediately(responder, reply);
@@ -77,10 +77,10 @@ impl Paxos {
     /// A `Nack` waits for the disk. Behind a stalled disk, the `Nack`s for all further heartbeats
     /// would pile up in memory, so the node then sends a reply that the leader ignores.
     fn reject_heartbeat(&self, responder: Responder, fx: &mut Fx) {
-        if self.election.is_disk_healthy {
-            fx.reply(responder, self.acceptor.nack().into());
-        } else {
+        if self.disk.is_stalled() {
             fx.reply_immediately(responder, HeartbeatReply::default());
+        } else {
+            fx.reply(responder, self.acceptor.nack().into());
         }
     }
 
@@ -99,7 +99,7 @@ impl Paxos {
         if self.role.ballot() == Some(reply.ballot)
             && let Some(peer) = self.replication.peers.get_mut(&from)
         {
-            peer.on_heartbeat_reply(now, reply, self.chosen_log.committed());
+            peer.on_heartbeat_reply(now, reply, self.chosen_log.committed(), self.disk);
             self.send_missing_accepts(from, fx);
             self.tick_change(fx);
             self.advance_transfer(now, from, reply, fx);
@@ -110,25 +110,53 @@ impl Paxos {
 
     /// Returns whether this leader should keep leading.
     ///
-    /// A quorum must be replying and the leader's disk must work. Proposals must also get chosen in
-    /// time, unless the followers' disks cause the delay: a new leader would not help then.
+    /// A quorum must be replying, and the leader must not be the cause of a delay. If all disks are
+    /// slow, a new leader would not help.
     pub(super) fn is_healthy_leader(&self, now: Time) -> bool {
-        let oldest = self.replication.undecided.values().next();
-        let is_stalled = oldest
-            .is_some_and(|value| now.since(value.arrives_by) > self.config.tuning.stall_timeout);
-        let is_cause_of_stall =
-            is_stalled && self.has_active_quorum(now, |peer| !peer.is_disk_stalled);
-
-        self.has_active_quorum(now, |_| true) && self.election.is_disk_healthy && !is_cause_of_stall
+        self.has_active_quorum(now, |_| true)
+            && !self.should_give_way_for_disk(now)
+            && !self.has_stalled_proposal(now)
     }
 
-    /// Returns whether enough peers for a quorum have replied recently and satisfy `condition`.
-    pub(super) fn has_active_quorum(&self, now: Time, condition: fn(&Progress) -> bool) -> bool {
+    /// Returns whether the other voters would do better without this leader's disk.
+    fn should_give_way_for_disk(&self, now: Time) -> bool {
+        // A disk that has had nothing to write counts as fast, however slow it is. So a leader whose
+        // disk is only stalled waits for evidence: a slot that was chosen without its own vote.
+        let has_evidence = self.disk == DiskHealth::Hung || self.replication.is_own_vote_late();
+        has_evidence && self.has_quorum_with_better_disks(now)
+    }
+
+    /// Returns whether the other voters are a quorum by themselves, and have better disks than this
+    /// leader. Otherwise any leader would have to wait for a disk that is as bad as this one.
+    pub(super) fn has_quorum_with_better_disks(&self, now: Time) -> bool {
+        self.has_active_quorum(now, |disk| disk.is_better_than(self.disk))
+    }
+
+    /// Returns whether a proposal is overdue although a quorum has fast disks.
+    fn has_stalled_proposal(&self, now: Time) -> bool {
+        let oldest = self.replication.undecided.values().next();
+        let is_overdue = oldest
+            .is_some_and(|value| now.since(value.arrives_by) > self.config.tuning.stall_timeout);
+        is_overdue && self.has_active_quorum(now, |disk| disk == DiskHealth::Fast)
+    }
+
+    /// Returns whether a quorum has replied recently and has disks that satisfy `condition`. The quorum
+    /// may include this leader.
+    pub(super) fn has_active_quorum(
+        &self,
+        now: Time,
+        condition: impl Fn(DiskHealth) -> bool,
+    ) -> bool {
         let is_active = |peer: &Progress| {
-            now < peer.last_reply_at.plus(self.config.tuning.election_timeout) && condition(peer)
+            now < peer.last_reply_at.plus(self.config.tuning.election_timeout)
+                && condition(peer.disk)
         };
         self.membership.is_quorum(|node| {
-            node == self.config.me || self.replication.peers.get(&node).is_some_and(is_active)
+            if node == self.config.me {
+                condition(self.disk)
+            } else {
+                self.replication.peers.get(&node).is_some_and(is_active)
+            }
         })
     }
 }

@@ -51,7 +51,7 @@ impl Paxos {
                 }
             }
             Input::Reply(_) => ignore(Ignored::Invalid, fx),
-            Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
+            Input::DiskHealth(health) => self.disk = health,
             Input::CallFailed { .. } => {}
         }
     }

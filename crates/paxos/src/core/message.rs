@@ -6,7 +6,7 @@
 
 use std::{fmt, ops::Range, sync::Arc};
 
-use protocol::{Immediate, NodeId, Time};
+use protocol::{DiskHealth, Immediate, NodeId, Time};
 use serde::{Deserialize, Serialize};
 
 use super::{Ack, LocalRequest};
@@ -210,8 +210,8 @@ pub struct HeartbeatReply {
     pub committed: Slot,
     /// The number of the sender's newest durable membership.
     pub membership: u64,
-    /// Whether the sender's disk completes its syncs in time, and it can take further votes.
-    pub is_disk_healthy: bool,
+    /// The health of the sender's disk. It is also `Hung` if the sender can take no further votes.
+    pub disk: DiskHealth,
     /// The first slot that each member still needs, as far as the sender knows.
     pub done: Vec<(NodeId, Slot)>,
 }
@@ -245,8 +245,10 @@ pub struct ProbeReply {
     pub floor: Slot,
     /// The number of the sender's newest durable membership.
     pub membership: u64,
-    /// Whether the sender is a candidate with a healthy disk.
+    /// Whether the sender is a candidate.
     pub is_campaigning: bool,
+    /// The health of the sender's disk.
+    pub disk: DiskHealth,
     /// The latest votes that the sender knows of. The receiver checks that it still has its own.
     pub votes: Vec<KnownVote>,
 }

@@ -27,7 +27,7 @@ impl Paxos {
 
         let reply = self.vote(proposal, fx);
         let call = fx.reply_to_self(reply);
-        self.replication.on_own_vote(call, bytes);
+        self.replication.on_own_vote(call, slot, bytes);
     }
 
     /// Phase 2b: votes on a leader's proposal, and learns from its watermark.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use protocol::{CallId, NodeId, Responder, Time};
+use protocol::{CallId, DISK_STALL_TIMEOUT, DiskHealth, NodeId, Responder, Time};
 
 use super::{
     Accept, Fx, HeartbeatReply, MAX_RANGES, Paxos, RequestError, Role, Watermark, refuse,
@@ -67,15 +67,18 @@ pub(super) struct QueuedCommand {
 struct UnsyncedVote {
     /// The call whose reply shows that the vote is durable.
     call: CallId,
+    slot: Slot,
     /// The estimated memory of the vote.
     bytes: usize,
 }
 
-/// Why a leader proposes in a slot. The two kinds of proposals have different limits.
+/// Why a leader proposes in a slot. The kinds of proposals have different limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProposalKind {
     /// The leader has a new value.
     New,
+    /// The leader has a new value, and its earlier proposals wait for slow disks.
+    BehindSlowDisks,
     /// The leader completes a slot in which a lower ballot may have chosen a value.
     Recovered,
 }
@@ -102,11 +105,14 @@ pub(super) struct Progress {
     pub(super) lag: Option<u64>,
     /// The number of heartbeat replies in a row in which it was close behind.
     pub(super) close_replies: u8,
-    pub(super) is_disk_stalled: bool,
+    /// The health of its disk in its latest heartbeat reply.
+    pub(super) disk: DiskHealth,
+    /// Whether its disk has finished a late sync since it was last fast.
+    is_disk_known_slow: bool,
     /// Whether its application was behind in its latest heartbeat reply.
     pub(super) is_behind: bool,
-    /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
-    /// disk, because further values would pile up in its memory while its disk is stalled.
+    /// Set when an `Accept` call fails. The peer gets only heartbeats while its disk hangs or
+    /// is worse than the leader's, because further values would pile up in its memory.
     pub(super) is_paused: bool,
     /// Whether a failed `Accept` has caused a heartbeat since the last broadcast of heartbeats.
     pub(super) has_extra_heartbeat: bool,
@@ -153,17 +159,32 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else { return false };
         let recovery_slot = self.next_recovery_slot();
         let slot = recovery_slot.unwrap_or(self.replication.next_slot);
-        let kind =
-            if recovery_slot.is_some() { ProposalKind::Recovered } else { ProposalKind::New };
+        let kind = if recovery_slot.is_some() {
+            ProposalKind::Recovered
+        } else if self.is_waiting_for_slow_disks() {
+            ProposalKind::BehindSlowDisks
+        } else {
+            ProposalKind::New
+        };
 
         let is_ready = if self.has_unproposed_change() || leader.must_repropose_membership(slot) {
             // Propose a membership only once this leader has committed all earlier slots. The voters
             // need those slots before they vote, and may have to fetch them from this leader.
             self.chosen_log.committed() == slot
         } else {
-            recovery_slot.is_some() || self.replication.is_batch_ready()
+            recovery_slot.is_some() || self.replication.is_batch_ready(kind)
         };
         is_ready && leader.can_propose(slot) && self.replication.has_capacity(&self.config, kind)
+    }
+
+    /// Returns whether this leader's disk is slow, and even its newest proposal is overdue.
+    ///
+    /// A further batch then need not wait for the earlier ones. With syncs of 2 s, a command would
+    /// otherwise wait 2 s for a slot, 2 s for the running sync, and 2 s for its own sync.
+    fn is_waiting_for_slow_disks(&self) -> bool {
+        let is_overdue = |value: &InTransit| self.now.since(value.arrives_by) >= DISK_STALL_TIMEOUT;
+        self.disk != DiskHealth::Fast
+            && self.replication.undecided.values().next_back().is_some_and(is_overdue)
     }
 
     /// Returns the next slot in which a new leader must propose before it takes new values.
@@ -354,7 +375,11 @@ impl Replication {
 
         match config.mode {
             Mode::Append => {
-                let batches = config.tuning.max_in_flight_batches;
+                let batches = if kind == ProposalKind::BehindSlowDisks {
+                    config.tuning.max_in_flight_batches.max(config.tuning.max_in_flight_per_peer)
+                } else {
+                    config.tuning.max_in_flight_batches
+                };
                 let oldest = self.undecided.keys().next().unwrap_or(&self.next_slot);
                 has_room(self.undecided.values(), batches, kind, config)
                     && self.next_slot.0 - oldest.0 < config.tuning.max_undecided_slots as u64
@@ -367,14 +392,15 @@ impl Replication {
         }
     }
 
-    /// Returns whether to propose the queued commands now: nothing is in flight, or the queue is at
-    /// least half as long as the previous batch.
+    /// Returns whether to propose the queued commands now. The leader does so if nothing is in flight, if
+    /// its proposals wait for slow disks, or if the queue is at least half as long as the previous batch.
     ///
     /// Every slot costs each member a message and a log write, so small batches are wasteful under
     /// load.
-    fn is_batch_ready(&self) -> bool {
+    fn is_batch_ready(&self, kind: ProposalKind) -> bool {
         let queued = self.queue.len();
-        queued > 0 && (self.undecided.is_empty() || queued * 2 >= self.last_batch_len)
+        let is_wait_useless = self.undecided.is_empty() || kind == ProposalKind::BehindSlowDisks;
+        queued > 0 && (is_wait_useless || queued * 2 >= self.last_batch_len)
     }
 
     /// Removes as many queued commands as fit in one batch, and returns the batch. The caller must
@@ -413,16 +439,22 @@ impl Replication {
     }
 
     /// Notes the leader's own vote, whose reply to `call` waits for the disk.
-    pub(super) fn on_own_vote(&mut self, call: CallId, value_bytes: usize) {
+    pub(super) fn on_own_vote(&mut self, call: CallId, slot: Slot, value_bytes: usize) {
         let bytes = value_bytes + UNSYNCED_VOTE_OVERHEAD;
-        self.unsynced.push_back(UnsyncedVote { call, bytes });
+        self.unsynced.push_back(UnsyncedVote { call, slot, bytes });
         self.unsynced_bytes += bytes;
+    }
+
+    /// Returns whether a slot is decided although the leader's own vote still waits for its disk.
+    pub(super) fn is_own_vote_late(&self) -> bool {
+        self.unsynced.front().is_some_and(|vote| !self.undecided.contains_key(&vote.slot))
     }
 
     /// Notes a vote. It shows that the voter's disk works, so replication to the voter resumes.
     pub(super) fn on_vote(&mut self, now: Time, from: NodeId, call: CallId) {
         if let Some(peer) = self.on_reply(now, from, call) {
             peer.is_paused = false;
+            peer.is_disk_known_slow |= peer.disk.is_stalled();
         }
     }
 
@@ -489,24 +521,33 @@ impl Replication {
 }
 
 impl Progress {
-    /// Notes what the peer reports to a leader that has `committed` these slots.
+    /// Notes what the peer reports to a leader that has `committed` these slots, and has `own_disk`.
     pub(super) fn on_heartbeat_reply(
         &mut self,
         now: Time,
         reply: &HeartbeatReply,
         committed: Slot,
+        own_disk: DiskHealth,
     ) {
+        self.disk = reply.disk;
+        if !reply.disk.is_stalled() {
+            self.is_disk_known_slow = reply.disk == DiskHealth::Slow;
+        }
+        if reply.disk != DiskHealth::Hung && !own_disk.is_better_than(reply.disk) {
+            self.is_paused = false;
+        }
+
         let lag = committed.0.saturating_sub(reply.committed.0);
-        let is_close = lag <= CLOSE_LAG_SLOTS && reply.is_disk_healthy && !reply.is_behind;
+        let is_close = lag <= CLOSE_LAG_SLOTS && !self.is_disk_stalled() && !reply.is_behind;
         self.close_replies = if is_close { self.close_replies.saturating_add(1) } else { 0 };
         self.last_reply_at = now;
         self.lag = Some(lag);
         self.is_behind = reply.is_behind;
+    }
 
-        self.is_disk_stalled = !reply.is_disk_healthy;
-        if reply.is_disk_healthy {
-            self.is_paused = false;
-        }
+    /// Returns whether the peer's disk hangs, or has stalled and is not known to be only slow.
+    pub(super) fn is_disk_stalled(&self) -> bool {
+        self.disk == DiskHealth::Hung || (self.disk.is_stalled() && !self.is_disk_known_slow)
     }
 
     /// Returns whether the peer's window has room for another `Accept`.

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{Paxos, Role};
+use super::{Paxos, Role, replication::Progress};
 use crate::{Member, Membership, Slot, agreement::Ballot};
 
 /// A summary of a node's state, for monitoring.
@@ -59,7 +59,8 @@ pub struct PeerHealth {
     /// The committed slots that it lacks. Known only to a leader, and only if the member has replied
     /// within the election timeout.
     pub lag: Option<u64>,
-    /// Whether it has reported to this leader that its disk is too slow.
+    /// Whether its disk hangs, or has stalled and may hang. A disk that is known to be only slow does not
+    /// count.
     pub is_disk_stalled: bool,
     /// Whether it has reported to this leader that it needs long to apply the slots that it has.
     pub is_behind: bool,
@@ -119,7 +120,7 @@ impl Paxos {
             node,
             last_contact,
             lag,
-            is_disk_stalled: progress.is_some_and(|peer| peer.is_disk_stalled),
+            is_disk_stalled: progress.is_some_and(Progress::is_disk_stalled),
             is_behind: progress.is_some_and(|peer| peer.is_behind),
             is_refused: contact.is_refused,
         }

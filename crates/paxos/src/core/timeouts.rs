@@ -13,12 +13,15 @@ use crate::Config;
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a message with values, before the time for their transfer is added.
 const DATA_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of `Prepare`. It exceeds the longest campaign, which takes 4.8 s by default.
+/// The same for `Accept`, whose reply waits for a disk. It covers two syncs of 2 s: the sync that is
+/// running when the value arrives, and that of the value.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of `Prepare`. It exceeds the longest wait for a promise, which is 4.8 s by default.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time allowed for sending one KiB. It corresponds to 4 Mbit/s.
 const MILLIS_PER_KIB: u64 = 2;
 /// The maximum number of times that a timeout doubles.
-const MAX_DOUBLINGS: u32 = 3;
+pub(super) const MAX_DOUBLINGS: u32 = 3;
 
 /// Returns the time allowed for sending `kib` KiB.
 pub(crate) fn transfer_time(kib: usize) -> Duration {
@@ -46,7 +49,7 @@ impl Request {
         let Self::Peer(_, request) = self else { return CONTROL_TIMEOUT };
         match request {
             PeerRequest::Prepare { .. } => PREPARE_TIMEOUT,
-            PeerRequest::Accept(accept) => DATA_TIMEOUT + transfer_time(accept.in_flight_kib),
+            PeerRequest::Accept(accept) => ACCEPT_TIMEOUT + transfer_time(accept.in_flight_kib),
             PeerRequest::Fetch(fetch) => with_backoff(DATA_TIMEOUT, fetch.failures),
             // The value travels to the leader, to the acceptors, and back in the reply.
             PeerRequest::Forward(forward) => {

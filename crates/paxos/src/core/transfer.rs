@@ -8,7 +8,7 @@
 //! A leader also starts a transfer by itself if its application stays far behind, because it answers
 //! no request in that time. It waits for a voter that can take over, and so is not behind too.
 
-use protocol::{NodeId, Responder, Time};
+use protocol::{DiskHealth, NodeId, Responder, Time};
 
 use super::{
     Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow,
@@ -83,6 +83,16 @@ impl Paxos {
     /// Abandons an overdue transfer, and tries again if the leader has resigned. This needs
     /// no deadline, because heartbeats wake the leader.
     pub(super) fn tick_transfer(&mut self, now: Time) {
+        // The open proposals cannot be chosen in time if the disks are slow. So the time for that step
+        // runs from the end of a stall, which comes soon because the leader proposes nothing new.
+        if let Some(transfer) = self.replication.transfer
+            && transfer.is_draining
+            && self.disk == DiskHealth::Stalled
+        {
+            let deadline = self.new_transfer(now, transfer.to).deadline;
+            self.replication.transfer = Some(Transfer { deadline, ..transfer });
+        }
+
         if self.replication.transfer.is_some_and(|transfer| now >= transfer.deadline) {
             self.replication.transfer = None;
         }
@@ -100,13 +110,14 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         let lag = self.chosen_log.committed().0.saturating_sub(reply.committed.0);
-        let is_ready = reply.can_take_over && lag <= CLOSE_LAG_SLOTS;
+        let can_take_over = reply.can_take_over && !self.disk.is_better_than(reply.disk);
+        let is_ready = can_take_over && lag <= CLOSE_LAG_SLOTS;
         if is_ready && self.should_give_way(now) && self.replication.transfer.is_none() {
             self.start_transfer(now, Some(from));
         }
 
         let Some(transfer) = self.replication.transfer else { return };
-        if self.election.has_resigned && transfer.to == Some(from) && !reply.can_take_over {
+        if self.election.has_resigned && transfer.to == Some(from) && !can_take_over {
             // This leader is about to stop, and the named successor may never be able to lead.
             self.start_transfer(now, None);
             return;
@@ -148,7 +159,7 @@ impl Paxos {
     pub(super) fn can_take_over(&self, now: Time, ballot: Ballot) -> bool {
         self.healthy_leader(now) == Some(ballot)
             && self.can_campaign(now)
-            && self.election.is_disk_healthy
+            && self.disk != DiskHealth::Hung
             && !self.delivery.is_paused
             && self.election.behind_since.is_none()
             && self.next_needed() >= self.chosen_log.floor()

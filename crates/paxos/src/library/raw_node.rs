@@ -534,8 +534,8 @@ impl<C> RawNode<C> {
             if let Some(request) = self.submitted.pop_front() {
                 let unused_id = self.next_id().seq;
                 self.paxos.on_request(now, unused_id, None, request.into());
-            } else if let Some(is_healthy) = self.sync_monitor.update(turn_start, saved, durable) {
-                self.paxos.on_disk_health(now, is_healthy);
+            } else if let Some(health) = self.sync_monitor.update(turn_start, saved, durable) {
+                self.paxos.on_disk_health(now, health);
             } else if self.paxos.deadline().is_some_and(|deadline| deadline <= turn_start) {
                 self.paxos.wake(now);
             } else {

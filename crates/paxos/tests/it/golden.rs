@@ -13,7 +13,7 @@ use paxos::{
     },
     founding::{Answer, Roster},
 };
-use protocol::{NodeId, Time, codec};
+use protocol::{DiskHealth, NodeId, Time, codec};
 use simulator::Golden;
 
 fn ballot() -> Ballot {
@@ -188,7 +188,7 @@ fn add_replies(golden: &mut Golden) {
             is_behind: false,
             committed,
             membership: 2,
-            is_disk_healthy: true,
+            disk: DiskHealth::Slow,
             done,
         }),
         Reply::ProbeReply(ProbeReply {
@@ -198,6 +198,7 @@ fn add_replies(golden: &mut Golden) {
             floor,
             membership: 2,
             is_campaigning,
+            disk: DiskHealth::Stalled,
             votes,
         }),
         Reply::FetchReply(FetchReply {

@@ -14,6 +14,7 @@ mod leader_recovery;
 // One replica: reads, leases and transfers of leadership
 mod leases;
 mod reads;
+mod slow_disks;
 mod transfers;
 
 // One replica: changes of the membership
@@ -30,7 +31,7 @@ mod lost_votes;
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use protocol::{CallId, DurableCore, Lsn, NodeId};
+use protocol::{CallId, DiskHealth, DurableCore, Lsn, NodeId};
 
 use paxos::{
     Config, ConfigError, Mode, RequestError, Slot, Value,
@@ -85,7 +86,7 @@ fn heartbeat(ballot: Ballot, end: u64) -> Request {
 }
 
 fn heartbeat_reply(ballot: Ballot, read_seq: u64) -> HeartbeatReply {
-    HeartbeatReply { ballot, read_seq, is_disk_healthy: true, ..HeartbeatReply::default() }
+    HeartbeatReply { ballot, read_seq, ..HeartbeatReply::default() }
 }
 
 fn promise(ballot: Ballot, committed: u64) -> Promise {

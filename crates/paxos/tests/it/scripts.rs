@@ -56,6 +56,7 @@ fn abbreviate(text: &str) -> String {
         ("NodeId(", "(n"),
         (" })", " }"),
         (", in_flight_kib: 0", ""),
+        (", disk: Fast", ""),
         (", failures: 0", ""),
         (" }, released: None }", " }"),
         (" }, released: Some(1.1) }", " }, released: 1.1"),

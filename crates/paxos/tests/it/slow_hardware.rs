@@ -15,6 +15,11 @@ use crate::sim_cluster::SimCluster;
 
 type Group = World<SimCluster>;
 
+/// Returns the time allowed for an election, which waits for several syncs in a row.
+fn election_seconds(sync_millis: u64) -> u64 {
+    5.max(6 * sync_millis / 1000)
+}
+
 /// Starts three nodes and waits for their leader.
 fn start(seed: u64, round_trip_millis: u64, link_mbits: u64, sync_millis: u64) -> (Group, NodeId) {
     let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(3600));
@@ -29,7 +34,7 @@ fn start(seed: u64, round_trip_millis: u64, link_mbits: u64, sync_millis: u64) -
     });
     let mut group = SimCluster::new(3, Mode::Append).into_world(plan);
     group.start();
-    let leader = wait_for_leader(&mut group, 5);
+    let leader = wait_for_leader(&mut group, election_seconds(sync_millis));
     (group, leader)
 }
 
@@ -77,6 +82,48 @@ fn dead_leader_is_replaced_over_long_links_and_slow_disks() {
             let leader = wait_for_leader(&mut group, 5);
             group.submit(leader, 1, LocalRequest::Propose(Bytes::new()).into());
             wait_until(&mut group, 2, &|group| has_delivered(group, 1));
+        }
+    });
+}
+
+/// Proposes `count` commands, one each 300 ms.
+fn propose_steadily(group: &mut Group, leader: NodeId, count: u64) {
+    for request_id in 1..=count {
+        group.submit(leader, request_id, LocalRequest::Propose(Bytes::new()).into());
+        let next = group.now().plus(Duration::from_millis(300));
+        group.run_until(next).unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+
+#[test]
+fn leader_stays_if_all_disks_are_slow() {
+    simulator::seeds(10, |seed| {
+        for sync in [400, 700, 2000] {
+            let (mut group, leader) = start(seed, 2, 1000, sync);
+            let role_changes = group.system.role_changes.len();
+            propose_steadily(&mut group, leader, 100);
+
+            assert_eq!(group.system.errors, []);
+            assert_eq!(group.system.role_changes[role_changes..], [], "syncs of {sync} ms");
+            assert!(has_delivered(&group, 20), "syncs of {sync} ms");
+        }
+    });
+}
+
+#[test]
+fn slow_nodes_elect_a_leader_after_a_crash() {
+    simulator::seeds(10, |seed| {
+        for sync in [400, 700, 2000] {
+            let (mut group, leader) = start(seed, 2, 1000, sync);
+            propose_steadily(&mut group, leader, 20);
+            group.inject(&Fault::Crash(leader));
+            wait_for_leader(&mut group, election_seconds(sync));
+
+            group.inject(&Fault::CrashAll);
+            for node in 1..=3 {
+                group.inject(&Fault::Restart(NodeId(node)));
+            }
+            wait_for_leader(&mut group, election_seconds(sync));
         }
     });
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use paxos::{ChangeError, DiskId, Member, Membership, MembershipChange, PeerHealth};
-use protocol::{NodeId, Rng, SeqNum};
+use protocol::{DiskHealth, NodeId, Rng, SeqNum};
 use simulator::Golden;
 
 use paxosrsm::{
@@ -136,7 +136,7 @@ fn status() -> NodeStatus {
             overhead: Overhead { session_bytes: 4, pending_bytes: 5, cache_bytes: 6 },
             data_limit_bytes: 24,
         }),
-        is_disk_stalled: false,
+        disk: DiskHealth::Fast,
         is_full: true,
         leader_changes: 2,
         clocks: Some(paxosrsm::message::ClockStatus {

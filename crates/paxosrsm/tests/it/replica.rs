@@ -13,7 +13,7 @@ use paxosrsm::{
     single_node::{SingleNode, SingleNodeRecord},
     snapshot::{ChunkRequest, Job, JobResult, LoadedChunk, Restored, to_file},
 };
-use protocol::{DurableCore, Lsn, NodeId, Time};
+use protocol::{DiskHealth, DurableCore, Lsn, NodeId, Time};
 use simulator::Driver;
 
 const ME: NodeId = NodeId(1);
@@ -352,16 +352,12 @@ fn snapshots_become_rarer_as_state_grows() {
 }
 
 #[test]
-fn status_reports_stalled_disk() {
+fn status_reports_health_of_disk() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
-    for is_healthy in [false, true] {
-        if is_healthy {
-            node.on_disk_recovered();
-        } else {
-            node.on_disk_stalled();
-        }
+    for disk in [DiskHealth::Stalled, DiskHealth::Hung, DiskHealth::Slow, DiskHealth::Fast] {
+        node.on_disk_health(disk);
         let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!() };
-        assert_eq!(status.replica.is_disk_stalled, !is_healthy);
+        assert_eq!(status.replica.disk, disk);
     }
 }
 

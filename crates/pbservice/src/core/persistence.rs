@@ -12,7 +12,7 @@
 //! A new backup keeps its last complete state, the *old copy*, until the new one has arrived. The
 //! old copy is never served. An operator can export it if the primary's disk fails meanwhile.
 
-use protocol::{Effects, Lsn};
+use protocol::{DiskHealth, Effects, Lsn};
 use viewservice::{Incarnation, MAX_INHERITED, Pinger, View, ViewNum};
 use wal::space::WriteBudget;
 
@@ -374,7 +374,7 @@ impl Replica {
         let headroom = available_bytes.saturating_sub(reserve as u64);
         self.budget.refill(headroom);
 
-        if self.role == RoleState::Idle || self.is_disk_stalled {
+        if self.role == RoleState::Idle || self.disk.is_stalled() {
             return;
         }
         if !self.state.is_complete() {
@@ -426,7 +426,7 @@ impl Replica {
             state,
             persister,
             is_view_in_doubt: false,
-            is_disk_stalled: false,
+            disk: DiskHealth::Fast,
             budget: WriteBudget::default(),
         }
     }

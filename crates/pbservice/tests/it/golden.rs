@@ -7,7 +7,7 @@ use pbservice::{
     Status, StreamItem, Submit,
 };
 use protocol::SeqNum;
-use protocol::{NodeId, codec};
+use protocol::{DiskHealth, NodeId, codec};
 use simulator::Golden;
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
@@ -123,7 +123,7 @@ fn status() -> NodeStatus {
         sessions: 3,
         last: OpNum(300),
         confirmed: OpNum(4),
-        is_disk_stalled: false,
+        disk: DiskHealth::Fast,
         is_full: true,
     };
 

@@ -25,7 +25,7 @@ use paxosrsm::{
     memory::{MemoryUse, Overhead},
     message::{NodeStatus, ReplicaStatus},
 };
-use protocol::{ClusterId, Gid, NodeId};
+use protocol::{ClusterId, DiskHealth, Gid, NodeId};
 use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
@@ -227,9 +227,17 @@ pub enum MemberState {
     NoMember,
     /// Its machine says that nothing listens at its address, and no replica is in contact with it.
     Down,
+    /// It is up and votes, but its disk has lately needed more than half a second for a write.
+    DiskSlow,
 }
 
 impl MemberState {
+    /// Returns whether the replica works and has caught up, however slow its disk is.
+    #[must_use]
+    pub fn is_up(self) -> bool {
+        matches!(self, Self::Up | Self::DiskSlow)
+    }
+
     /// Returns the name that `synod status` prints.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -242,6 +250,7 @@ impl MemberState {
             Self::DiskHangs => "disk-hangs",
             Self::CutOff => "cut-off",
             Self::NoMember => "no-member",
+            Self::DiskSlow => "disk-slow",
         }
     }
 
@@ -257,7 +266,12 @@ impl MemberState {
                 format!("node {id} has lost its disk, and cannot vote again"),
                 "delete its data directory and start it again",
             ),
-            Self::Up | Self::Behind | Self::NotReached | Self::Down | Self::NoMember => {
+            Self::Up
+            | Self::DiskSlow
+            | Self::Behind
+            | Self::NotReached
+            | Self::Down
+            | Self::NoMember => {
                 return None;
             }
         })
@@ -421,7 +435,7 @@ impl GroupStatus {
                 return MemberState::Refused;
             }
         }
-        if replica.is_disk_stalled {
+        if replica.disk == DiskHealth::Hung {
             return MemberState::DiskHangs;
         }
 
@@ -441,9 +455,12 @@ impl GroupStatus {
 
         let unapplied = consensus.committed.0.saturating_sub(replica.applied.0);
         if lag.max(unapplied) > MAX_LAG_SLOTS || consensus.committed < self.committed_before {
-            return MemberState::Behind;
+            MemberState::Behind
+        } else if replica.disk == DiskHealth::Fast {
+            MemberState::Up
+        } else {
+            MemberState::DiskSlow
         }
-        MemberState::Up
     }
 
     /// Judges a node that has not replied.
@@ -495,7 +512,7 @@ impl GroupStatus {
     #[must_use]
     pub fn is_working(&self, node: NodeId) -> bool {
         match self.state(node) {
-            MemberState::Up | MemberState::Behind => true,
+            MemberState::Up | MemberState::DiskSlow | MemberState::Behind => true,
             MemberState::NoMember => {
                 self.replica(node).is_some_and(|replica| replica.consensus.member.is_some())
             }
@@ -544,11 +561,17 @@ impl GroupStatus {
             MemberState::DiskHangs => "the disk hangs",
             MemberState::NoMember => "the replica is not a member",
             MemberState::Behind => "the replica has not caught up",
-            MemberState::Up if has_leader && self.replicas().all(has_final_role) => {
+            MemberState::Up | MemberState::DiskSlow
+                if has_leader && self.replicas().all(has_final_role) =>
+            {
                 return None;
             }
-            MemberState::Up if has_leader => "the replica does not vote yet",
-            MemberState::Up | MemberState::CutOff => "the replica reaches no leader",
+            MemberState::Up | MemberState::DiskSlow if has_leader => {
+                "the replica does not vote yet"
+            }
+            MemberState::Up | MemberState::DiskSlow | MemberState::CutOff => {
+                "the replica reaches no leader"
+            }
         })
     }
 
@@ -583,6 +606,7 @@ impl GroupStatus {
         Some(match self.state(node) {
             MemberState::Behind => format!("node {id} is catching up"),
             MemberState::NoMember => format!("node {id} is not a member"),
+            MemberState::DiskSlow => format!("the disk of node {id} is slow"),
             MemberState::Up if is_learner => format!("node {id} is a learner"),
             MemberState::Down if is_learner => format!("learner {id} is down"),
             MemberState::NotReached => format!("node {id} is not reached"),
@@ -621,7 +645,7 @@ impl GroupStatus {
 
     /// Returns the voters that are up.
     fn voters_up(&self) -> Vec<NodeId> {
-        self.voters().into_iter().filter(|node| self.state(*node) == MemberState::Up).collect()
+        self.voters().into_iter().filter(|node| self.state(*node).is_up()).collect()
     }
 
     /// Returns those of `nodes` that have room for writes. If the group has no majority with room anyway,
@@ -653,6 +677,7 @@ impl GroupStatus {
     fn may_vote(&self, node: NodeId) -> bool {
         match self.state(node) {
             MemberState::Up
+            | MemberState::DiskSlow
             | MemberState::Behind
             | MemberState::CutOff
             | MemberState::NotReached => true,

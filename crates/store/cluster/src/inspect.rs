@@ -235,7 +235,7 @@ async fn wait_for_committed(
     group: &mut GroupStatus,
 ) {
     let nodes = group.nodes.iter().map(|(node, _)| *node);
-    let mut waiting: Vec<_> = nodes.filter(|node| group.state(*node) == MemberState::Up).collect();
+    let mut waiting: Vec<_> = nodes.filter(|node| group.state(*node).is_up()).collect();
     group.committed_before = group.committed();
 
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;

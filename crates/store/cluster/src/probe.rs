@@ -17,7 +17,7 @@ use net::{
     Addr, Identity, Network, fetch_info, handshake::INFO_SERVICE, limits::FIRST_CALL_TIMEOUT,
 };
 use paxosrsm::{message::NodeStatus, sessions::Sessions};
-use protocol::{ClusterId, Gid, NodeId};
+use protocol::{ClusterId, DiskHealth, Gid, NodeId};
 use tokio::time::timeout;
 
 use crate::{
@@ -249,11 +249,12 @@ impl Probe {
         Some(contact.connections.links(&book, nodes).await)
     }
 
-    /// Returns the faults that call for a restart. A node that only waits for others has no fault.
+    /// Returns the faults that call for a restart. A node that only waits for others has no fault, and
+    /// neither has a node whose disk is only slow.
     pub fn faults(&self) -> Vec<String> {
         let mut statuses = self.replicas.iter().filter_map(|replica| replica.status.as_ref());
-        let is_stalled = statuses.any(|status| status.replica.is_disk_stalled);
-        if is_stalled { vec![DISK_HANGS.to_owned()] } else { Vec::new() }
+        let is_hung = statuses.any(|status| status.replica.disk == DiskHealth::Hung);
+        if is_hung { vec![DISK_HANGS.to_owned()] } else { Vec::new() }
     }
 
     /// Returns the reasons why the node is not ready.

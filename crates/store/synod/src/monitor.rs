@@ -10,7 +10,7 @@ use gateway::{
 };
 use net::Addr;
 use pbservice::{NodeStatus, ServerRole};
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, DiskHealth, NodeId};
 use viewservice::Incarnation;
 
 use crate::{endpoints::Endpoints, inspection::Inspection, security};
@@ -96,8 +96,11 @@ impl ServiceMonitor {
         let Some(NodeStatus { server, .. }) = self.pb_status().await else {
             return Some("the server does not run");
         };
-        if server.is_disk_stalled {
-            return Some(DISK_HANGS);
+        match server.disk {
+            DiskHealth::Hung => return Some(DISK_HANGS),
+            // Unlike a Paxos leader, a primary refuses all requests during a stall.
+            DiskHealth::Stalled => return Some("its disk is too slow"),
+            DiskHealth::Fast | DiskHealth::Slow => {}
         }
         match server.role {
             ServerRole::Deposed => Some("it was the primary, and waits for a new view"),
@@ -113,7 +116,9 @@ impl Monitor for ServiceMonitor {
     fn health(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             match self.pb_status().await {
-                Some(status) if status.server.is_disk_stalled => vec![DISK_HANGS.to_owned()],
+                Some(status) if status.server.disk == DiskHealth::Hung => {
+                    vec![DISK_HANGS.to_owned()]
+                }
                 _ => self.inner.health().await,
             }
         })

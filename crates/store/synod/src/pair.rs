@@ -8,6 +8,7 @@ use cluster::{
 };
 use futures_util::future::join_all;
 use pbservice::ServerRole;
+use protocol::DiskHealth;
 use tokio::time::{Instant, sleep};
 use viewservice::{MemberAddr, Outage};
 
@@ -97,7 +98,11 @@ pub fn pair_health(
     let defect = |server: &MemberAddr| match reply(server) {
         None if is_down(server) => Some(format!("{} is down", name(server))),
         None => Some(format!("{} is not reached", name(server))),
-        Some(reply) => reply.is_disk_stalled.then(|| format!("the disk of {} hangs", name(server))),
+        Some(reply) => match reply.disk {
+            DiskHealth::Hung => Some(format!("the disk of {} hangs", name(server))),
+            DiskHealth::Stalled => Some(format!("the disk of {} is too slow", name(server))),
+            DiskHealth::Fast | DiskHealth::Slow => None,
+        },
     };
 
     let primary = match (&status.outage, &status.view.primary) {

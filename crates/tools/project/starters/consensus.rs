@@ -106,7 +106,7 @@ impl Core for MyCore {
             // `reply.from()` has answered `reply.reply()`. A reply may be late or repeated too.
             Input::Reply(_reply) => {}
             // A call has had no reply in time, or the disk is slow. A core may ignore both.
-            Input::CallFailed { .. } | Input::DiskHealthy(_) => {}
+            Input::CallFailed { .. } | Input::DiskHealth(_) => {}
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
+use protocol::{Action, CallId, Core, DiskHealth, DurableCore, Lsn, NodeId, Time};
 
 /// The maximum number of times that a core is woken at one instant.
 const MAX_WAKES_AT_ONCE: u32 = 100_000;
@@ -132,18 +132,10 @@ impl<C: Core> Driver<C> {
         self.durable_core.on_call_failed(self.now, to, call);
     }
 
-    /// Tells the core that its disk has stalled.
-    pub fn on_disk_stalled(&mut self) {
-        self.trace(format_args!("the disk stalls"));
-        let is_healthy = false;
-        self.durable_core.on_disk_health(self.now, is_healthy);
-    }
-
-    /// Tells the core that its disk works again.
-    pub fn on_disk_recovered(&mut self) {
-        self.trace(format_args!("the disk works"));
-        let is_healthy = true;
-        self.durable_core.on_disk_health(self.now, is_healthy);
+    /// Tells the core that the health of its disk has changed.
+    pub fn on_disk_health(&mut self, health: DiskHealth) {
+        self.trace(format_args!("the disk is {health:?}"));
+        self.durable_core.on_disk_health(self.now, health);
     }
 
     fn trace(&self, event: fmt::Arguments<'_>) {

@@ -92,8 +92,8 @@ enum Event<C: Core> {
     CallFailed { node: NodeId, incarnation: u64, to: NodeId, call: CallId },
     /// The node's first `count` pending records become durable.
     Synced { node: NodeId, incarnation: u64, count: usize },
-    /// The node is told that its disk has stalled, if the sync is still running.
-    DiskStalled { node: NodeId, incarnation: u64 },
+    /// The deadline of the node's `SyncMonitor` has come.
+    DiskCheck { node: NodeId, incarnation: u64 },
     /// The deadline of the node's core has come.
     Wake { node: NodeId, incarnation: u64 },
     /// A request of the workload arrives.
@@ -157,8 +157,6 @@ impl<C: Core> Ord for ScheduledEvent<C> {
 
 /// Request ids above this one identify calls from peers; the others belong to the workload.
 const PEER_REQUEST_BASE: u64 = 1 << 63;
-/// The duration of a sync after which the node is told that its disk has stalled.
-const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum size of a node's records that are saved but not durable.
 const MAX_UNSYNCED_BYTES: u64 = 48 << 20;
 /// The maximum number of a node's messages and outputs that wait for a sync.
@@ -468,7 +466,7 @@ impl<S: SystemUnderTest> World<S> {
                 self.on_call_failed(CallKey { caller: node, incarnation, call }, to)
             }
             Event::Synced { node, incarnation, count } => self.on_synced(node, incarnation, count),
-            Event::DiskStalled { node, incarnation } => self.on_disk_stalled(node, incarnation),
+            Event::DiskCheck { node, incarnation } => self.on_disk_check(node, incarnation),
             Event::Wake { node, incarnation } => self.on_wake(node, incarnation),
             Event::ClientRequest { node, request_id, request } => {
                 self.on_client_request(node, request_id, request)
@@ -558,7 +556,7 @@ impl<S: SystemUnderTest> World<S> {
             Event::Reply { to, .. } => (2, to.0),
             Event::CallFailed { node, .. } => (3, node.0),
             Event::Synced { node, .. } => (4, node.0),
-            Event::DiskStalled { node, .. } => (5, node.0),
+            Event::DiskCheck { node, .. } => (5, node.0),
             Event::Wake { node, .. } => (6, node.0),
             Event::ClientRequest { node, .. } => (7, node.0),
             Event::Timer(_) => (8, 0),
@@ -704,27 +702,13 @@ impl<S: SystemUnderTest> World<S> {
 
         let durable = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
         state.on_durable(now, durable);
-        if !state.is_up() {
-            return None;
-        }
-        if state.is_disk_stalled {
-            state.is_disk_stalled = false;
-            state.report_disk_health(now);
-        }
-        Some(node)
+        state.is_up().then_some(node)
     }
 
-    fn on_disk_stalled(&mut self, node: NodeId, incarnation: u64) -> Option<NodeId> {
-        let now = self.now;
-        let state = self.nodes.get_mut(&node)?;
-        let is_overdue = state.is_syncing && now.since(state.sync_started_at) >= DISK_STALL_TIMEOUT;
-        if state.incarnation != incarnation || state.is_disk_stalled || !is_overdue {
-            return None;
-        }
-
-        state.is_disk_stalled = true;
-        state.report_disk_health(now);
-        state.is_up().then_some(node)
+    /// Returns the node if it is still running. `process_actions` then checks its disk.
+    fn on_disk_check(&self, node: NodeId, incarnation: u64) -> Option<NodeId> {
+        let state = self.nodes.get(&node)?;
+        (state.incarnation == incarnation && state.is_up()).then_some(node)
     }
 
     fn on_wake(&mut self, node: NodeId, incarnation: u64) -> Option<NodeId> {
@@ -743,13 +727,16 @@ impl<S: SystemUnderTest> World<S> {
     /// Completes a step of `node`: writes its records, executes its actions, schedules its wake-up
     /// and checks the invariants.
     fn process_actions(&mut self, node: NodeId) -> Result<(), Violation> {
+        self.check_disk(node);
         self.collect_records(node)?;
         self.start_sync(node);
         while let Some(action) = self.next_action(node)? {
             self.execute(node, action);
+            self.check_disk(node);
             self.collect_records(node)?;
             self.start_sync(node);
         }
+        self.schedule_disk_check(node);
         self.schedule_wake(node);
 
         self.compare_with_twin(node)?;
@@ -825,7 +812,7 @@ fn format_event<C: Core>(event: &Event<C>) -> String {
         Event::Reply { from, to, reply, .. } => format!("{to} <- {from}  {reply:?}"),
         Event::CallFailed { node, to, .. } => format!("{node}'s call to {to} fails"),
         Event::Synced { node, count, .. } => format!("{node} has synced {count} records"),
-        Event::DiskStalled { node, .. } => format!("{node}'s disk is stalled"),
+        Event::DiskCheck { node, .. } => format!("{node} checks its disk"),
         Event::Wake { node, .. } => format!("{node} wakes"),
         Event::ClientRequest { node, request, .. } => format!("{node} <- client  {request:?}"),
         Event::ClientReply { reply, .. } => format!("client <- {reply:?}"),
@@ -843,7 +830,7 @@ fn target_node<C: Core>(event: &Event<C>) -> Option<NodeId> {
         | Event::Wake { node, .. }
         | Event::ClientRequest { node, .. } => Some(*node),
         Event::Synced { .. }
-        | Event::DiskStalled { .. }
+        | Event::DiskCheck { .. }
         | Event::ClientReply { .. }
         | Event::Timer(_)
         | Event::Fault(_) => None,

@@ -84,7 +84,7 @@ impl Core for FlawedPaxos {
             Input::Request { responder, request } => Input::Request { responder, request },
             Input::Reply(reply) => Input::Reply(reply),
             Input::CallFailed { to, call } => Input::CallFailed { to, call },
-            Input::DiskHealthy(healthy) => Input::DiskHealthy(healthy),
+            Input::DiskHealth(health) => Input::DiskHealth(health),
             Input::Wake => Input::Wake,
         };
         self.call(fx, |paxos, fx| paxos.step(now, input, fx));

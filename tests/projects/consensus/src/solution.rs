@@ -664,7 +664,7 @@ impl Core for Raft {
             }
             Input::Reply(reply) => self.on_reply(now, reply.from(), reply.reply(), fx),
             // The next heartbeat or campaign makes up for a lost message.
-            Input::CallFailed { .. } | Input::DiskHealthy(_) => {}
+            Input::CallFailed { .. } | Input::DiskHealth(_) => {}
         }
         self.advance(fx);
     }

@@ -56,7 +56,7 @@ impl RaftCore {
                     None => {}
                 }
             }
-            Input::CallFailed { .. } | Input::DiskHealthy(_) => {}
+            Input::CallFailed { .. } | Input::DiskHealth(_) => {}
         }
     }
 

@@ -114,8 +114,27 @@ async fn disk_stall_and_recovery_are_reported() {
     assert_eq!(node.outputs(), ["started", "stalled"]);
     tokio::time::sleep(Duration::from_secs(5)).await;
     node.log.sync();
-    wait_until("the disk has recovered", || node.outputs() == ["started", "stalled", "healthy"])
-        .await;
+    wait_until("the disk has caught up", || node.outputs() == ["started", "stalled", "slow"]).await;
+
+    tokio::time::sleep(protocol::SLOW_DISK_PERIOD).await;
+    wait_until("the disk is fast", || node.outputs()[3..] == ["fast"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn disk_that_finishes_late_syncs_does_not_count_as_hung() {
+    let node = single_node().await;
+    node.handle.send(Request::Save(0)).await;
+
+    // A record is always waiting, for much longer than `DISK_HANG_TIMEOUT` in total.
+    for number in 1..=10 {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        node.log.sync();
+        node.handle.send(Request::Save(number)).await;
+    }
+    assert!(!node.outputs().contains(&"hung"), "{:?}", node.outputs());
+
+    tokio::time::sleep(protocol::DISK_HANG_TIMEOUT + Duration::from_millis(10)).await;
+    assert_eq!(node.outputs().last(), Some(&"hung"));
 }
 
 #[tokio::test]
@@ -144,7 +163,7 @@ async fn busy_disk_stays_stalled_while_syncs_are_slow() {
             node.log.sync();
             tokio::time::sleep(Duration::from_millis(sync_ms)).await;
         }
-        assert_eq!(node.outputs(), ["started", "stalled", "healthy"][..output_count]);
+        assert_eq!(node.outputs(), ["started", "stalled", "slow"][..output_count]);
     }
 }
 

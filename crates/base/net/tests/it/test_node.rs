@@ -13,7 +13,7 @@ use net::{
     PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox,
     limits::INBOX_CAPACITY,
 };
-use protocol::{CallId, Core, Effects, Input, Log, Lsn, NodeId, Responder, Time};
+use protocol::{CallId, Core, DiskHealth, Effects, Input, Log, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::echo_service::CLUSTER;
@@ -90,8 +90,13 @@ impl Core for Register {
                     fx.reply(responder, Reply::Unreachable);
                 }
             }
-            Input::DiskHealthy(is_healthy) => {
-                fx.output_immediately(Label(if is_healthy { "healthy" } else { "stalled" }));
+            Input::DiskHealth(health) => {
+                fx.output_immediately(Label(match health {
+                    DiskHealth::Fast => "fast",
+                    DiskHealth::Slow => "slow",
+                    DiskHealth::Stalled => "stalled",
+                    DiskHealth::Hung => "hung",
+                }));
             }
             Input::Wake if self.next_count.is_some() => {
                 std::thread::sleep(Duration::from_millis(5));

@@ -69,7 +69,7 @@ impl Core for TestCore {
                 self.voters.push(peer_reply.from());
                 fx.output("counted");
             }
-            Input::CallFailed { .. } | Input::DiskHealthy(_) | Input::Wake => {}
+            Input::CallFailed { .. } | Input::DiskHealth(_) | Input::Wake => {}
         }
     }
 

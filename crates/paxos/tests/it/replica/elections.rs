@@ -137,9 +137,9 @@ fn repeated_pre_vote_counts_each_peer_once() {
 #[test]
 fn node_with_stalled_disk_does_not_campaign() {
     let mut node = Harness::new(Mode::Append);
-    node.driver.on_disk_stalled();
+    node.driver.on_disk_health(DiskHealth::Stalled);
     assert_eq!(node.pre_vote(&ProbeReply::default()), None);
-    node.driver.on_disk_recovered();
+    node.driver.on_disk_health(DiskHealth::Slow);
     node.campaign();
 }
 
@@ -157,19 +157,17 @@ fn failed_prepare_is_sent_again() {
 /// cause is a large value or the follower's disk, because another leader would do no better.
 #[test]
 fn leader_with_stalled_proposal_reports_itself_unhealthy() {
-    for (bytes, is_disk_healthy, is_healthy) in
-        [(1, true, false), (1 << 20, true, true), (1, false, true)]
-    {
+    for (bytes, disk, is_healthy) in [
+        (1, DiskHealth::Fast, false),
+        (1 << 20, DiskHealth::Fast, true),
+        (1, DiskHealth::Stalled, true),
+    ] {
         let mut node = Harness::new(Mode::Append);
         let ballot = node.become_leader(Vec::new());
         node.append(bytes);
         for _ in 0..11 {
             node.run_millis(100);
-            node.reply(
-                N2,
-                is_heartbeat,
-                HeartbeatReply { is_disk_healthy, ..heartbeat_reply(ballot, 0) },
-            );
+            node.reply(N2, is_heartbeat, HeartbeatReply { disk, ..heartbeat_reply(ballot, 0) });
         }
         let healthy_leader = is_healthy.then_some(ballot);
         let votes = vec![paxos::core::KnownVote { voter: N1, ballot, slot: Slot(0) }];

@@ -26,7 +26,7 @@ fn failed_accept_is_sent_again_once_the_peers_disk_is_healthy() {
     node.reply(
         N2,
         is_heartbeat,
-        HeartbeatReply { is_disk_healthy: false, ..heartbeat_reply(ballot, 0) },
+        HeartbeatReply { disk: DiskHealth::Stalled, ..heartbeat_reply(ballot, 0) },
     );
     node.append(1);
     assert_eq!(node.recipients(is_accept), [N2, N3, N3]);
@@ -70,7 +70,7 @@ fn rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk() {
     node.call(Some(N2), heartbeat(leader, 0));
     node.auto_sync = false;
     node.campaign();
-    node.driver.on_disk_stalled();
+    node.driver.on_disk_health(DiskHealth::Stalled);
     let held = node.driver.durable_core.held_count();
     let reply = node.call(Some(N2), heartbeat(leader, 0));
     assert_eq!(node.driver.durable_core.held_count(), held, "no further reply waits for the disk");
@@ -91,7 +91,7 @@ fn node_that_cannot_deliver_stops_voting() {
     let mut node = Harness::new(Mode::Append);
     assert_eq!((1..600).filter(|slot| votes(&mut node, *slot, *slot)).count(), 512);
     let reply = node.call(Some(N2), heartbeat(ballot, 600));
-    assert_matches!(reply, Some(Reply::HeartbeatReply(reply)) if !reply.is_disk_healthy);
+    assert_matches!(reply, Some(Reply::HeartbeatReply(reply)) if reply.disk == DiskHealth::Hung);
 
     let mut node = Harness::recover(config(Mode::Append), node.driver.records);
     assert!(!votes(&mut node, 600, 600), "the backlog survives a restart");

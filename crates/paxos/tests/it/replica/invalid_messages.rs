@@ -80,6 +80,7 @@ fn replies(number: u64) -> Vec<Reply> {
             floor: committed,
             membership: number,
             is_campaigning: true,
+            disk: DiskHealth::Fast,
             votes: vec![paxos::core::KnownVote { voter: N3, ballot, slot }],
         }
         .into(),

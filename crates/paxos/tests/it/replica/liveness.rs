@@ -75,7 +75,6 @@ fn forward_is_answered_when_slot_is_forgotten() {
         ballot: leader_ballot,
         read_seq,
         committed,
-        is_disk_healthy: true,
         done,
         ..HeartbeatReply::default()
     };

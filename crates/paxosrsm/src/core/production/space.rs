@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use protocol::{Effects, NodeId, Responder, Time};
+use protocol::{DiskHealth, Effects, NodeId, Responder, Time};
 use wal::space::GRACE_INTERVALS;
 
 use super::admission::{Admission, Headroom};
@@ -202,7 +202,7 @@ impl<C: Consensus> Replica<C> {
     fn report_to_leader(&mut self, own: PeerHeadroom, fx: &mut Effects<Self>) {
         let Some(leader) = self.consensus.leader() else { return };
         // A replica with a hung disk must not count toward the majority.
-        if leader == self.config.me || self.is_disk_stalled {
+        if leader == self.config.me || self.disk == DiskHealth::Hung {
             return;
         }
 

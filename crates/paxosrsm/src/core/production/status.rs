@@ -17,7 +17,7 @@ impl<C: Consensus> Replica<C> {
             state_memory_bytes: self.application.memory_bytes(),
             state_overhead: self.application.overhead(),
             memory: self.space.memory,
-            is_disk_stalled: self.is_disk_stalled,
+            disk: self.disk,
             is_full: self.space.is_full(),
             leader_changes: self.leader_changes,
             clocks: self.clock.status(self.config.me),

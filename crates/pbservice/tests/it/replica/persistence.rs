@@ -2,7 +2,7 @@
 
 use std::{assert_matches, collections::BTreeMap};
 
-use protocol::Rng;
+use protocol::{DiskHealth, Rng};
 
 use super::*;
 use pbservice::{Response, State};
@@ -400,11 +400,11 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
 fn status_reports_stalled_disk_without_waiting_for_it() {
     let driver = &mut run_workload(1, 0).harness.driver;
     driver.submit(None, submit(1, put("k", "v")));
-    driver.on_disk_stalled();
+    driver.on_disk_health(DiskHealth::Stalled);
     let request_id = driver.submit(None, Request::Status);
     driver.collect();
     let reply = driver.take_reply(request_id);
-    assert_matches!(reply, Some(Reply::Status(status)) if status.server.is_disk_stalled);
+    assert_matches!(reply, Some(Reply::Status(status)) if status.server.disk.is_stalled());
 }
 
 #[test]

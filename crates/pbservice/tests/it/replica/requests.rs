@@ -8,6 +8,7 @@ use pbservice::{
     MAX_KEY, MAX_VALUE, Response, ServerRole,
     internals::{MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
 };
+use protocol::DiskHealth;
 
 fn bytes_of_len(bytes: usize) -> Bytes {
     Bytes::from(vec![b'x'; bytes])
@@ -196,9 +197,9 @@ fn stalled_backup_bounds_queued_bytes() {
 #[test]
 fn stalled_disk_rejects_requests_as_busy() {
     let mut primary = lone_primary();
-    primary.driver.on_disk_stalled();
+    primary.driver.on_disk_health(DiskHealth::Stalled);
     assert_eq!(primary.call(get("k")), Err(RequestError::Busy));
-    primary.driver.on_disk_recovered();
+    primary.driver.on_disk_health(DiskHealth::Slow);
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
 }
 

@@ -5,7 +5,7 @@
 
 use protocol::NodeId;
 
-use super::{GroupStatus, MAX_LAG_SLOTS, MemberState, Report};
+use super::{GroupStatus, MAX_LAG_SLOTS, Report};
 use crate::{
     planner::name_nodes,
     registry::{FIRST_SET, GroupId, Phase, Registry},
@@ -67,7 +67,7 @@ fn check_group(
     // What the leader knows of a node that has just returned may date from before its outage.
     let has_caught_up = |other: &NodeId| {
         let applied = group.replica(*other).map_or(0, |replica| replica.applied.0);
-        group.state(*other) == MemberState::Up
+        group.state(*other).is_up()
             && leader.consensus.committed.0.saturating_sub(applied) <= MAX_LAG_SLOTS
     };
     let (current, missing): (Vec<NodeId>, Vec<NodeId>) =

@@ -251,7 +251,7 @@ fn add_recent_change(view: &mut Overview, groups: &Groups, node: NodeId) {
 
     if asked.iter().any(|group| group.has_replied(node) || group.may_hear(node)) {
         view.stopped.remove(&node);
-        if !view.is_up(node) && asked.iter().all(|group| group.state(node) == MemberState::Up) {
+        if !view.is_up(node) && asked.iter().all(|group| group.state(node).is_up()) {
             view.contacts.insert(node, Contact::Up(Duration::ZERO));
         }
         return;
@@ -446,6 +446,7 @@ fn replica_finding(node: NodeId, state: MemberState) -> Option<Notice> {
     let id = node.0;
     let finding = match state {
         MemberState::Up | MemberState::NoMember => return None,
+        MemberState::DiskSlow => Notice::remark(format!("the disk of node {id} is slow")),
         // These are normal for a moment after a node has started.
         MemberState::Behind => Notice::in_progress(format!("node {id} is catching up")),
         MemberState::NotReached | MemberState::Down => {

@@ -281,6 +281,7 @@ fn add_parts_of_replies(golden: &mut Golden) {
             MemberState::CutOff,
             MemberState::NoMember,
             MemberState::Down,
+            MemberState::DiskSlow,
         ],
         variants!(MemberState:
             "up" => MemberState::Up,
@@ -291,6 +292,7 @@ fn add_parts_of_replies(golden: &mut Golden) {
             "cut off" => MemberState::CutOff,
             "no member" => MemberState::NoMember,
             "down" => MemberState::Down,
+            "disk slow" => MemberState::DiskSlow,
         ),
     );
 }

@@ -11,13 +11,13 @@ use paxosrsm::{
     memory::{MemoryUse, Overhead},
     message::NodeStatus,
 };
-use protocol::{DiskId, Gid, NodeId};
+use protocol::{DiskHealth, DiskId, Gid, NodeId};
 
 /// Builds a group with one letter for each member. Node 1 is the leader, unless it is down, and
 /// remembers all others as caught up.
 ///
 /// `u` is up, `d` is down, `s` is silent, `?` answers only the leader, and `c` is cut off from the
-/// leader. `h` has a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a
+/// leader. `h` has a hung disk, `z` a slow one, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a
 /// learner, and `b` is far behind.
 fn group(gid: u32, letters: &str) -> GroupStatus {
     let members: Vec<_> = (1..).map(NodeId).zip(letters.chars()).collect();
@@ -39,7 +39,11 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
         let mut status = NodeStatus::default();
         let replica = &mut status.replica;
         replica.me = node;
-        replica.is_disk_stalled = letter == 'h';
+        replica.disk = match letter {
+            'h' => DiskHealth::Hung,
+            'z' => DiskHealth::Stalled,
+            _ => DiskHealth::Fast,
+        };
         replica.is_full = letter == 'f';
         replica.applied_hash = u64::from(letter == 'x');
         let consensus = &mut replica.consensus;
@@ -76,6 +80,8 @@ fn group_is_judged_against_all_voters() {
         ("udc", "degraded", "node 3 has no contact with the leader"),
         ("uub", "degraded", "node 3 is catching up"),
         ("uuh", "degraded", "the disk of node 3 hangs"),
+        ("zzz", "healthy: node 1 leads, 3 of 3", "the disk of node 3 is slow"),
+        ("udz", "degraded: node 1 leads, 2 of 3", "the disk of node 3 is slow"),
         ("udh", "not serving: no majority", "the disk of node 3 hangs"),
         ("fuu", "alarm: node 1 is out of space", ""),
         ("uuf", "alarm: node 3 is out of space", ""),
@@ -105,6 +111,7 @@ fn replica_is_ready_only_if_it_votes_under_a_leader_that_has_replied() {
         ("uub", false, Some("the replica has not caught up")),
         ("uuc", false, Some("the replica reaches no leader")),
         ("duu", false, Some("the replica reaches no leader")),
+        ("zzz", false, None),
         ("uuh", false, Some("the disk hangs")),
     ] {
         assert_eq!(group(0, letters).obstacle(NodeId(3), may_stay_learner), obstacle, "{letters}");

@@ -1,6 +1,6 @@
 //! The status of a store as JSON Lines, for `/v1/status` and `synod status -o json`.
 
-use cluster::health::{HealthLevel, IdleNode, MemberState, NoReply, Report, ShardView};
+use cluster::health::{HealthLevel, IdleNode, NoReply, Report, ShardView};
 use net::Addr;
 use protocol::NodeId;
 use serde::Serialize;
@@ -32,7 +32,7 @@ pub fn report(report: &Report) -> String {
         rows.push(json!({
             "node": node.0,
             "address": address,
-            "up": *state == MemberState::Up,
+            "up": state.is_up(),
             "state": state.name(),
             "role": role,
         }));

@@ -286,10 +286,10 @@ impl<C: Consensus> Core for Watched<C> {
                 watch.begin("`step` with `Input::CallFailed`", Kind::Routine, None, text);
                 Input::CallFailed { to, call }
             }
-            Input::DiskHealthy(is_healthy) => {
-                let text = format_args!("gets DiskHealthy({is_healthy})");
-                watch.begin("`step` with `Input::DiskHealthy`", Kind::Routine, None, text);
-                Input::DiskHealthy(is_healthy)
+            Input::DiskHealth(health) => {
+                let text = format_args!("gets DiskHealth({health:?})");
+                watch.begin("`step` with `Input::DiskHealth`", Kind::Routine, None, text);
+                Input::DiskHealth(health)
             }
         };
         self.call(fx, |core, fx| core.step(now, input, fx));

@@ -4,11 +4,11 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
+use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, SyncMonitor, Time};
 
 use super::{
-    CallKey, DISK_STALL_TIMEOUT, Event, HeldMessages, OutstandingCall, PEER_REQUEST_BASE, Payload,
-    Record, Reply, SystemUnderTest, Violation, World, target_node,
+    CallKey, Event, HeldMessages, OutstandingCall, PEER_REQUEST_BASE, Payload, Record, Reply,
+    SystemUnderTest, Violation, World, target_node,
 };
 use crate::{Fault, hardware::Resource, observation::Explanation};
 
@@ -77,7 +77,10 @@ pub(crate) struct SimNode<C: Core> {
     pub(super) saved: Lsn,
     pub(super) is_syncing: bool,
     pub(super) sync_started_at: Time,
-    pub(super) is_disk_stalled: bool,
+    sync_ends_at: Time,
+    sync_monitor: SyncMonitor,
+    /// The time of the latest [`Event::DiskCheck`] that was scheduled.
+    disk_check_at: Option<Time>,
     /// Whether the disk is missing, which prevents a restart.
     pub(super) is_disk_lost: bool,
     /// The number of crashes so far, which identifies the current run of the node.
@@ -110,7 +113,9 @@ impl<C: Core> SimNode<C> {
             saved: Lsn(0),
             is_syncing: false,
             sync_started_at: Time::ZERO,
-            is_disk_stalled: false,
+            sync_ends_at: Time::ZERO,
+            sync_monitor: SyncMonitor::default(),
+            disk_check_at: None,
             is_disk_lost: false,
             incarnation: 0,
             wake_at: None,
@@ -175,12 +180,6 @@ impl<C: Core> SimNode<C> {
 
     pub(super) fn on_durable(&mut self, now: Time, lsn: Lsn) {
         self.step_with_twin(now, lsn, DurableCore::on_durable);
-    }
-
-    /// Tells the core whether its disk is stalled.
-    pub(super) fn report_disk_health(&mut self, now: Time) {
-        let is_healthy = !self.is_disk_stalled;
-        self.step_with_twin(now, is_healthy, DurableCore::on_disk_health);
     }
 
     /// Wakes the core if its deadline has passed.
@@ -460,10 +459,32 @@ impl<S: SystemUnderTest> World<S> {
 
         let count = state.pending.len();
         let incarnation = state.incarnation;
+        state.sync_ends_at = self.now.plus(latency);
         self.schedule(latency, Event::Synced { node, incarnation, count });
-        if latency > DISK_STALL_TIMEOUT {
-            self.schedule(DISK_STALL_TIMEOUT, Event::DiskStalled { node, incarnation });
+    }
+
+    /// Tells the core of `node` if the health of its disk has changed, as a real driver does.
+    pub(super) fn check_disk(&mut self, node: NodeId) {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        let Some(core) = &state.durable_core else { return };
+        let change = state.sync_monitor.update(self.now, core.saved_lsn(), core.durable_lsn());
+        if let Some(health) = change {
+            state.step_with_twin(self.now, health, DurableCore::on_disk_health);
         }
+    }
+
+    /// Schedules the next check of the disk of `node`, unless the end of its sync brings one earlier.
+    pub(super) fn schedule_disk_check(&mut self, node: NodeId) {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        let Some(deadline) = state.sync_monitor.deadline() else { return };
+        let is_covered = state.is_syncing && state.sync_ends_at <= deadline;
+        if is_covered || state.disk_check_at == Some(deadline) {
+            return;
+        }
+
+        state.disk_check_at = Some(deadline);
+        let incarnation = state.incarnation;
+        self.schedule(deadline.since(self.now), Event::DiskCheck { node, incarnation });
     }
 
     pub(super) fn execute(&mut self, node: NodeId, action: Action<S::Core>) {
@@ -637,7 +658,8 @@ impl<S: SystemUnderTest> World<S> {
         state.syncing_bytes = 0;
         state.queued_bytes = 0;
         state.is_syncing = false;
-        state.is_disk_stalled = false;
+        state.sync_monitor = SyncMonitor::default();
+        state.disk_check_at = None;
 
         state.incarnation += 1;
         state.wake_at = None;

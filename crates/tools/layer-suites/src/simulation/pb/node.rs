@@ -93,7 +93,7 @@ fn service_input(input: Input<Node>) -> Option<Input<ViewService>> {
             Some(Input::Request { responder, request })
         }
         Input::Request { .. } | Input::Reply(_) | Input::CallFailed { .. } => None,
-        Input::DiskHealthy(healthy) => Some(Input::DiskHealthy(healthy)),
+        Input::DiskHealth(health) => Some(Input::DiskHealth(health)),
         Input::Wake => Some(Input::Wake),
     }
 }
@@ -103,7 +103,7 @@ fn server_input(input: Input<Node>) -> Input<Replica> {
         Input::Request { responder, request } => Input::Request { responder, request },
         Input::Reply(reply) => Input::Reply(reply),
         Input::CallFailed { to, call } => Input::CallFailed { to, call },
-        Input::DiskHealthy(healthy) => Input::DiskHealthy(healthy),
+        Input::DiskHealth(health) => Input::DiskHealth(health),
         Input::Wake => Input::Wake,
     }
 }
