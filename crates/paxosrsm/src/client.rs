@@ -9,13 +9,13 @@ use futures_util::future::BoxFuture;
 use net::{
     Addr, CallError, ClientError, Identity, Network, PeerTransport, Peers, PeersConfig, Retries,
 };
-use protocol::{Gid, NodeId};
+use protocol::{DiskHealth, Gid, NodeId};
 use tokio::sync::watch;
 
 use crate::{
     Members, StateMachine,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
-    consensus::{Level, RequestError, Slot},
+    consensus::{Level, RequestError, Role, Slot},
     message::{ClientRequest, Never, NodeStatus, Reply, Request},
     production::notice::log_notice,
     snapshot::Digest,
@@ -23,7 +23,8 @@ use crate::{
 use directory::Directory;
 pub use directory::Lookup;
 
-/// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
+/// The time after which a client tries another server, unless its own is [only slow](is_only_slow).
+/// [`net::attempt_timeout`] extends it.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// A client of a [`StateMachine`], which sends one request at a time and retries it.
@@ -139,6 +140,25 @@ pub type ServiceRequest = (Gid, Request<Never>);
 /// A reply of the client service.
 pub type ServiceReply = Reply<Never>;
 
+/// Lets the attempts of `peers` outlast their timeout while the replica of `group` is only slow.
+fn wait_for_slow_replicas(
+    peers: Peers<ServiceRequest, ServiceReply>,
+    group: Gid,
+) -> Peers<ServiceRequest, ServiceReply> {
+    peers.with_keepalive(move || (group, Request::Status), is_only_slow)
+}
+
+/// Returns whether the status in `reply` is that of a leader, or of a follower with a slow disk.
+///
+/// Another server would then do no better. It would put a second copy of the command into the log, and
+/// the client would have to wait for the syncs of that copy.
+fn is_only_slow(reply: ServiceReply) -> bool {
+    let Reply::Status(status) = reply else { return false };
+    let consensus = &status.replica.consensus;
+    let has_slow_disk = matches!(status.replica.disk, DiskHealth::Slow | DiskHealth::Stalled);
+    consensus.role == Role::Leader || (consensus.leader.is_some() && has_slow_disk)
+}
+
 /// Makes one call. Boxing the future keeps dependent crates from compiling the RPC client again.
 #[inline(never)]
 fn call(
@@ -201,7 +221,7 @@ impl<V: StateMachine> Connections<V> {
             call_timeout: |_: &ServiceRequest| ATTEMPT_TIMEOUT,
             seed,
         };
-        let peers = Peers::new(network, config);
+        let peers = wait_for_slow_replicas(Peers::new(network, config), Gid::NONE);
 
         let directory =
             if given.is_empty() { None } else { Some(Directory::new(peers.clone(), given, None)) };
@@ -216,14 +236,15 @@ impl<V: StateMachine> Connections<V> {
             self.peers.set_addr(*node, addr.clone());
         }
         let servers = addrs.keys().copied().collect();
-        Self { peers: self.peers.clone(), group, servers, directory: None, service: PhantomData }
+        let peers = wait_for_slow_replicas(self.peers.clone(), group);
+        Self { peers, group, servers, directory: None, service: PhantomData }
     }
 
     /// Like [`to_group`](Self::to_group) for a single replica, and cheap enough for every request.
     #[must_use]
     pub fn to_replica(&self, group: Gid, node: NodeId, addr: Addr) -> Self {
         self.peers.set_addr(node, addr);
-        let peers = self.peers.clone();
+        let peers = wait_for_slow_replicas(self.peers.clone(), group);
         Self { peers, group, servers: vec![node], directory: None, service: PhantomData }
     }
 }
@@ -250,7 +271,7 @@ impl<V> Connections<V> {
     }
 
     pub(crate) fn reopen_as(&self, identity: Identity) -> Self {
-        let peers = self.peers.reopen_as(identity);
+        let peers = wait_for_slow_replicas(self.peers.reopen_as(identity), self.group);
         let directory =
             self.directory.as_ref().map(|directory| directory.reopen(peers.clone(), None));
         Self { peers, directory, ..self.clone() }

@@ -117,13 +117,23 @@ fn connection_class<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Conne
     }
 }
 
+/// The time for which a follower waits for the leader's answer to a small query.
+const FORWARDED_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a command, which may wait for two syncs of a slow disk.
+const FORWARDED_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Returns the timeout of a call to a peer.
 pub fn call_timeout<E: ConsensusEngine>(request: &Request<ConsensusRequest<E>>) -> Duration {
     match request {
         Request::Consensus(request) => E::call_timeout(request),
         Request::Chunk(_) => Duration::from_secs(5),
         Request::Client(request) => {
-            net::attempt_timeout(Duration::from_secs(2), request.bytes.len(), 0)
+            let base = if request.is_command {
+                FORWARDED_COMMAND_TIMEOUT
+            } else {
+                FORWARDED_QUERY_TIMEOUT
+            };
+            net::attempt_timeout(base, request.bytes.len(), 0)
         }
         _ => Duration::from_secs(2),
     }
