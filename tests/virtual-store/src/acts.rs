@@ -238,7 +238,7 @@ impl World {
     }
 
     /// Returns the machine that leads the shards of `set` or, during an election, any machine of the set.
-    async fn leader_of(&self, set: Gid) -> Rc<Machine> {
+    pub async fn leader_of(&self, set: Gid) -> Rc<Machine> {
         let view = self.admin().await.expect("a node").overview().await;
         let leader =
             view.leader(GroupId::Shards(set)).and_then(|leader| self.machine_of(leader.node));

@@ -11,6 +11,7 @@ use virtual_hardware::{disk::Condition, event_log::tell};
 
 use crate::{
     machine::Machine,
+    slow_disks::SYNC_TIMES,
     world::{DEAD_ADDR, World, names},
 };
 
@@ -128,7 +129,7 @@ impl World {
         if self.chance(150) {
             return self.name_server_outage(&self.some_of(self.machines(), 1, 12), end).await;
         }
-        match self.rng().below(10) {
+        match self.rng().below(11) {
             0..4 => self.outage(&machine, self.pick(&OUTAGES), end).await,
             4 => self.outage(&machine, Outage::Disk(Condition::Full), end).await,
             5..7 => {
@@ -140,6 +141,7 @@ impl World {
                     self.wait_up_to(30).await;
                 }
             }
+            7 => self.slow_disks(self.pick(&SYNC_TIMES), end).await,
             _ => {
                 let others = self.some_of(self.machines(), 1, 6);
                 let cut = self.pick(&[Cut::Both, Cut::Outward, Cut::Inward]);

@@ -236,7 +236,8 @@ impl Machine {
         sleep(Duration::from_millis(1)).await;
     }
 
-    async fn probe(&self) -> Result<Probe, String> {
+    /// Asks the node about itself, as `/health` and `/ready` do.
+    pub async fn probe(&self) -> Result<Probe, String> {
         let prober = Rc::clone(&self.prober.borrow());
         prober.ask().await
     }

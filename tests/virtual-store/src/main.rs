@@ -13,6 +13,7 @@ mod gateway;
 mod operator;
 mod placement;
 mod run;
+mod slow_disks;
 mod workload;
 
 // The machines
@@ -26,11 +27,14 @@ use std::{
     panic,
     process::{self, Command},
     sync::atomic::Ordering::Relaxed,
+    time::Duration,
 };
 
 use virtual_hardware::{clock, event_log};
 
-const USAGE: &str = "usage: virtual-store --seed N [--trace] | --seeds A..B";
+use crate::run::Scenario;
+
+const USAGE: &str = "usage: virtual-store --seed N [--slow-disks MILLIS] [--trace] | --seeds A..B";
 
 fn main() -> Result<(), Box<dyn Error>> {
     // The runtime would otherwise catch the panic of a task.
@@ -43,7 +47,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["--seed", seed] | ["--seed", seed, "--trace"] => {
             event_log::IS_TRACING.store(arguments.len() == 3, Relaxed);
-            run::run(seed.parse()?)
+            run::run(seed.parse()?, Scenario::Episodes)
+        }
+        ["--seed", seed, "--slow-disks", millis]
+        | ["--seed", seed, "--slow-disks", millis, "--trace"] => {
+            event_log::IS_TRACING.store(arguments.len() == 5, Relaxed);
+            run::run(seed.parse()?, Scenario::SlowDisks(Duration::from_millis(millis.parse()?)))
         }
         ["--seeds", range] => {
             let (first, end) = range.split_once("..").ok_or(USAGE)?;

@@ -45,8 +45,17 @@ const MAX_SHORT_FAULT: Duration = Duration::from_secs(3);
 /// The longest fault during any other act.
 const MAX_FAULT: Duration = Duration::from_secs(14);
 
+/// What happens to the store that a seed draws.
+#[derive(Clone, Copy)]
+pub enum Scenario {
+    /// Random acts and faults.
+    Episodes,
+    /// Each sync takes this long, and the store must [keep working](crate::slow_disks).
+    SlowDisks(Duration),
+}
+
 /// Runs and checks one seed, and prints a summary. It seeds the randomness of the whole process.
-pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
+pub fn run(seed: u64, scenario: Scenario) -> Result<(), Box<dyn Error>> {
     clock::take_over_process(seed);
     if IS_TRACING.load(Relaxed) {
         let time: fn(&mut Writer<'_>) -> fmt::Result =
@@ -64,7 +73,10 @@ pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
     sim.client("world", async move {
         sleep(START).await;
         virtual_hardware::begin_run().await;
-        run_episodes(seed).await;
+        match scenario {
+            Scenario::Episodes => run_episodes(seed).await,
+            Scenario::SlowDisks(sync_time) => run_with_slow_disks(seed, sync_time).await,
+        }
         // The nodes are still running, and the runtime would drop them outside of the simulation.
         std::process::exit(0)
     });
@@ -103,6 +115,20 @@ async fn run_episodes(seed: u64) {
     }
 
     world.workload.end_history();
+    print_summary(seed, &world, has_long_outage);
+}
+
+async fn run_with_slow_disks(seed: u64, sync_time: Duration) {
+    // Every other store has the six machines of `CutLinks`, and so mostly two groups.
+    let shape = if seed.is_multiple_of(2) { Act::Wait } else { Act::CutLinks };
+    let world = found_store(shape, Rng::new(seed).fork(0x51_0D)).await;
+    world.slow_disks(sync_time, world.check_store_is_only_slow()).await;
+
+    let report = world.converge().await;
+    world.check_survives_loss(&report).await;
+    world.workload.end_history();
+
+    let has_long_outage = false;
     print_summary(seed, &world, has_long_outage);
 }
 

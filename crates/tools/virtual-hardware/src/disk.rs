@@ -1,4 +1,4 @@
-//! A simulated data directory, whose disk has latency and can hang, fill up, fail and lose its power.
+//! A simulated data directory, whose disk has latency and can slow down, hang, fill up, fail and lose its power.
 
 mod log;
 
@@ -39,6 +39,8 @@ pub static INTERRUPTED_SYNCS: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct Device {
     rng: Mutex<Rng>,
     latency: Range<Duration>,
+    /// The time that each sync takes on top of `latency`.
+    added_latency: Mutex<Duration>,
     is_hung: watch::Sender<bool>,
 }
 
@@ -48,9 +50,15 @@ impl Device {
         self.rng.lock().unwrap().below(bound)
     }
 
+    /// Returns whether the disk has been [slowed down](Volume::slow_down).
+    pub(crate) fn is_slowed_down(&self) -> bool {
+        !self.added_latency.lock().unwrap().is_zero()
+    }
+
     /// Takes as long as one sync does.
     pub(crate) fn sync(&self) -> BoxFuture<'static, ()> {
-        let latency = sleep(self.rng.lock().unwrap().between(self.latency.start, self.latency.end));
+        let usual = self.rng.lock().unwrap().between(self.latency.start, self.latency.end);
+        let latency = sleep(usual + *self.added_latency.lock().unwrap());
         let mut is_hung = self.is_hung.subscribe();
         Box::pin(async move {
             latency.await;
@@ -87,7 +95,12 @@ impl Volume {
     #[must_use]
     pub fn empty(mut rng: Rng) -> Arc<Self> {
         let latency = if rng.chance(SLOW_DISK_RATE) { SLOW_LATENCY } else { NORMAL_LATENCY };
-        let device = Device { rng: rng.into(), latency, is_hung: watch::Sender::new(false) };
+        let device = Device {
+            rng: rng.into(),
+            latency,
+            added_latency: Mutex::default(),
+            is_hung: watch::Sender::new(false),
+        };
         Self::new(Arc::new(device), BTreeMap::new(), Condition::Sound)
     }
 
@@ -114,6 +127,11 @@ impl Volume {
         for disk in self.disks.lock().unwrap().values() {
             apply(condition, disk);
         }
+    }
+
+    /// Makes each sync take longer by `time`, in any condition and also after a power cut.
+    pub fn slow_down(&self, time: Duration) {
+        *self.device.added_latency.lock().unwrap() = time;
     }
 
     /// Returns what a power cut leaves: each sector that was not synced is old, new, torn or garbled.
@@ -210,6 +228,7 @@ impl Volume {
             batched,
             device: Arc::clone(&device),
             timer: None,
+            next_batch: Vec::new(),
             unreported: next..next,
         });
 

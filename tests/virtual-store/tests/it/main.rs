@@ -13,7 +13,7 @@ struct Run {
     output: std::fs::File,
 }
 
-fn start(seed: u64, configure: fn(&mut Command)) -> Run {
+fn start(seed: u64, configure: impl FnOnce(&mut Command)) -> Run {
     let mut command = Command::new(simulator::binary_path("virtual-store"));
     let file = tempfile::tempfile().unwrap();
     configure(command.args(["--seed", &seed.to_string()]));
@@ -82,6 +82,21 @@ fn store_tells_the_truth_and_gets_healthy_again() {
         let is_reached = summaries.iter().any(|line| !line.contains(&format!("{name} 0")));
         assert!(is_reached || simulator::is_replay(), "no run had any {name}: {summaries:?}");
     }
+}
+
+#[test]
+fn slow_disks_make_a_slow_store_and_not_a_dead_one() {
+    simulator::seeds(2, |seed| {
+        let runs = ["700", "2000"].map(|sync_millis| {
+            start(seed, |command| {
+                command.args(["--slow-disks", sync_millis]);
+                if simulator::is_tracing() {
+                    command.arg("--trace");
+                }
+            })
+        });
+        runs.map(Run::summary)
+    });
 }
 
 #[test]

@@ -31,6 +31,9 @@ pub(crate) struct VirtualLog {
     pub(crate) device: Arc<Device>,
     /// Ends when the present batch is on disk or, without one, when the durable mark is due.
     pub(crate) timer: Option<BoxFuture<'static, ()>>,
+    /// The records that have arrived during a sync of a disk that is slowed down. As with the real writer,
+    /// each waits for the end of that sync and then for its own.
+    pub(crate) next_batch: Vec<Vec<u8>>,
     /// The LSNs that are durable, but not yet reported.
     pub(crate) unreported: Range<u64>,
 }
@@ -42,7 +45,12 @@ pub(crate) struct BatchedLog {
 
 impl Log for VirtualLog {
     fn append(&mut self, record: &[u8]) {
-        self.batched.lock().unwrap().log.append(record);
+        let mut batched = self.batched.lock().unwrap();
+        if !self.next_batch.is_empty() || (batched.has_batch && self.device.is_slowed_down()) {
+            self.next_batch.push(record.to_vec());
+        } else {
+            batched.log.append(record);
+        }
     }
 
     fn submit(&mut self) {
@@ -56,7 +64,13 @@ impl Log for VirtualLog {
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         let mut batched = self.batched.lock().unwrap();
         while self.timer.take_if(|timer| timer.poll_unpin(cx).is_ready()).is_some() {
-            if batched.has_batch {
+            if !self.next_batch.is_empty() {
+                batched.log.submit();
+                for record in self.next_batch.drain(..) {
+                    batched.log.append(&record);
+                }
+                self.timer = Some(self.device.sync());
+            } else if batched.has_batch {
                 batched.has_batch = false;
                 batched.log.submit();
                 self.timer = Some(Box::pin(sleep(Duration::from_millis(IDLE_MARK_DELAY_MS))));
