@@ -51,8 +51,8 @@ pub struct BackupSummary {
 pub enum BackupFailed {
     /// The store no longer has the state that was being downloaded.
     #[error(
-        "the backup was interrupted by a failover, by another backup, or by a pause of a minute: \
-         repeat it"
+        "the backup was interrupted by a failover, by another backup, by slow disks, or by a pause \
+         of a minute: repeat it"
     )]
     ImageLost,
     /// No attempt found all groups at one moment. Carries the last obstacle.
