@@ -648,6 +648,12 @@ impl GroupStatus {
         self.voters().into_iter().filter(|node| self.state(*node).is_up()).collect()
     }
 
+    /// Returns whether the disk of `node` has stalled, and the leader cannot tell yet whether it hangs. The
+    /// replica may then have the latest slots only in its memory.
+    fn may_hang(&self, node: NodeId) -> bool {
+        self.peer(node).is_some_and(|peer| peer.is_disk_stalled)
+    }
+
     /// Returns those of `nodes` that have room for writes. If the group has no majority with room anyway,
     /// it loses nothing with a further full node, and so all count.
     fn with_room(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
@@ -666,10 +672,12 @@ impl GroupStatus {
         }
     }
 
-    /// Returns the voters that could go on without the others: they are up, have all that was committed,
-    /// have room, and reach each other.
+    /// Returns the voters that could go on without the others: they are up, have stored all that was
+    /// committed, have room, and reach each other.
     fn dependable_voters(&self) -> Vec<NodeId> {
-        self.connected(self.with_room(self.voters_up()))
+        let mut voters = self.voters_up();
+        voters.retain(|node| !self.may_hang(*node));
+        self.connected(self.with_room(voters))
     }
 
     /// Returns whether nothing shows that a voter is unable to vote. The leader may reach a node that

@@ -68,6 +68,7 @@ fn check_group(
     let has_caught_up = |other: &NodeId| {
         let applied = group.replica(*other).map_or(0, |replica| replica.applied.0);
         group.state(*other).is_up()
+            && !group.may_hang(*other)
             && leader.consensus.committed.0.saturating_sub(applied) <= MAX_LAG_SLOTS
     };
     let (current, missing): (Vec<NodeId>, Vec<NodeId>) =

@@ -434,6 +434,9 @@ fn replica_findings(view: &Overview, groups: &Groups, outages: &Outages) -> Vec<
             if is_not_reached(view, groups, node) {
                 let problem = format!("node {} works, but this client does not reach it", node.0);
                 findings.push(Notice::in_progress(format!("{problem}: {CHECK_PATH}")));
+            } else if group.state(node).is_up() && group.may_hang(node) {
+                findings
+                    .push(Notice::in_progress(format!("the disk of node {} has stalled", node.0)));
             } else {
                 findings.extend(replica_finding(node, group.state(node)));
             }

@@ -17,7 +17,7 @@ use protocol::{DiskHealth, DiskId, Gid, NodeId};
 /// remembers all others as caught up.
 ///
 /// `u` is up, `d` is down, `s` is silent, `?` answers only the leader, and `c` is cut off from the
-/// leader. `h` has a hung disk, `z` a slow one, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a
+/// leader. `h` has a hung disk, `t` one that has just stalled, `z` a slow one, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a
 /// learner, and `b` is far behind.
 fn group(gid: u32, letters: &str) -> GroupStatus {
     let members: Vec<_> = (1..).map(NodeId).zip(letters.chars()).collect();
@@ -33,7 +33,13 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
     let peers = members[1..].iter().map(|&(node, letter)| {
         let last_contact = Some(std::time::Duration::ZERO);
         let lag = (!"ds".contains(letter)).then_some(if letter == 'b' { 1000 } else { 0 });
-        PeerHealth { node, last_contact, lag, ..PeerHealth::default() }
+        PeerHealth {
+            node,
+            last_contact,
+            lag,
+            is_disk_stalled: letter == 't',
+            ..PeerHealth::default()
+        }
     });
     let nodes = members.iter().map(|&(node, letter)| {
         let mut status = NodeStatus::default();
@@ -41,7 +47,7 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
         replica.me = node;
         replica.disk = match letter {
             'h' => DiskHealth::Hung,
-            'z' => DiskHealth::Stalled,
+            'z' | 't' => DiskHealth::Stalled,
             _ => DiskHealth::Fast,
         };
         replica.is_full = letter == 'f';
@@ -81,6 +87,7 @@ fn group_is_judged_against_all_voters() {
         ("uub", "degraded", "node 3 is catching up"),
         ("uuh", "degraded", "the disk of node 3 hangs"),
         ("zzz", "healthy: node 1 leads, 3 of 3", "the disk of node 3 is slow"),
+        ("uut", "degraded: node 1 leads, 3 of 3", "the disk of node 3 is slow"),
         ("udz", "degraded: node 1 leads, 2 of 3", "the disk of node 3 is slow"),
         ("udh", "not serving: no majority", "the disk of node 3 hangs"),
         ("fuu", "alarm: node 1 is out of space", ""),
@@ -125,12 +132,13 @@ fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority()
         let report = Report { groups, ..Report::unreachable("") };
         check_stop(&Registry::default(), &report, NodeId(2)).is_ok()
     };
-    for letters in ["uuu", "fff", "uff", "ufu", "udu", "ulud", "uuuud", "uuubu"] {
+    for letters in ["uuu", "zzz", "fff", "uff", "ufu", "udu", "ulud", "uuuud", "uuubu"] {
         assert!(is_safe(group(0, letters)), "{letters}");
     }
-    for letters in
-        ["uu", "uuf", "uud", "uus", "uu?", "uub", "uuc", "uuh", "uuw", "uudl", "uuudb", "duuuu"]
-    {
+    for letters in [
+        "uu", "uut", "uuf", "uud", "uus", "uu?", "uub", "uuc", "uuh", "uuw", "uudl", "uuudb",
+        "duuuu",
+    ] {
         assert!(!is_safe(group(0, letters)), "{letters}");
     }
     // The leader still remembers node 3 as caught up.
