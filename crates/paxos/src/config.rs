@@ -213,7 +213,7 @@ pub struct Tuning {
     /// recovered values at once as fit into this many full batches.
     ///
     /// Default: 2. A limit of 4 halved the batch size and cost a sixth more CPU time per command at
-    /// 256 clients. A leader with a slow disk adds a batch each half second, up to
+    /// 256 clients. A leader that waits for slow disks adds a batch each half second, up to
     /// [`max_in_flight_per_peer`](Self::max_in_flight_per_peer).
     pub max_in_flight_batches: usize,
     /// The maximum number of undecided slots in `Explicit` mode. In `Append` mode, the maximum

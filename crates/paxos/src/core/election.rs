@@ -2,7 +2,7 @@
 //!
 //! A follower probes its leader. Only replies to these probes count as contact, so a leader that
 //! can send but not receive is replaced. So is a leader that reports itself unhealthy because it
-//! lost its quorum, or because the others have better disks.
+//! lost its quorum, because its disk hangs, or because the others have better disks.
 //!
 //! On a timeout, a follower first runs a pre-vote (Raft thesis, section 9.6). It campaigns only if
 //! a quorum replies and no reply names a healthy leader. A node that returns from a partition

@@ -120,10 +120,14 @@ impl Paxos {
 
     /// Returns whether the other voters would do better without this leader's disk.
     fn should_give_way_for_disk(&self, now: Time) -> bool {
+        // A voter that this leader takes for dead may only be cut off from it, and form a quorum with the
+        // others. So a leader that can write nothing gives way whatever it sees.
+        if self.disk == DiskHealth::Hung {
+            return true;
+        }
         // A disk that has had nothing to write counts as fast, however slow it is. So a leader whose
         // disk is only stalled waits for evidence: a slot that was chosen without its own vote.
-        let has_evidence = self.disk == DiskHealth::Hung || self.replication.is_own_vote_late();
-        has_evidence && self.has_quorum_with_better_disks(now)
+        self.replication.is_own_vote_late() && self.has_quorum_with_better_disks(now)
     }
 
     /// Returns whether the other voters are a quorum by themselves, and have better disks than this

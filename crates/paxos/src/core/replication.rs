@@ -177,14 +177,15 @@ impl Paxos {
         is_ready && leader.can_propose(slot) && self.replication.has_capacity(&self.config, kind)
     }
 
-    /// Returns whether this leader's disk is slow, and even its newest proposal is overdue.
+    /// Returns whether no quorum has fast disks, and even this leader's newest proposal is overdue.
     ///
     /// A further batch then need not wait for the earlier ones. With syncs of 2 s, a command would
     /// otherwise wait 2 s for a slot, 2 s for the running sync, and 2 s for its own sync.
     fn is_waiting_for_slow_disks(&self) -> bool {
         let is_overdue = |value: &InTransit| self.now.since(value.arrives_by) >= DISK_STALL_TIMEOUT;
-        self.disk != DiskHealth::Fast
-            && self.replication.undecided.values().next_back().is_some_and(is_overdue)
+        self.replication.undecided.values().next_back().is_some_and(is_overdue)
+            && self.has_active_quorum(self.now, |_| true)
+            && !self.has_active_quorum(self.now, |disk| disk == DiskHealth::Fast)
     }
 
     /// Returns the next slot in which a new leader must propose before it takes new values.

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The version of the encoding of [`Message`], including the core's requests and replies.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// A message from one node to another.
 ///

@@ -159,7 +159,7 @@ fn snapshot_transfer_keeps_its_encoding() {
         (&[8, 4], "HoldExceeded { max_held_bytes: 4 }"),
     ] {
         // Version, sender, recipient, no group, no reply address, a step of a transfer.
-        let bytes = [&[4, 1, 2, 0, 0, 2], step].concat();
+        let bytes = [&[5, 1, 2, 0, 0, 2], step].concat();
         let message = Message::from_bytes(&bytes).unwrap();
         assert!(format!("{message:?}").contains(&expected.replace("TAG", tag)), "{message:?}");
         assert_eq!(message.to_bytes(), bytes);

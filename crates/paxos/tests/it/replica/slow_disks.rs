@@ -38,7 +38,7 @@ fn leader_with_unsynced_vote(followers: &[(NodeId, DiskHealth)]) -> Harness {
 
 /// A follower that is missing from a list is dead.
 #[test]
-fn leader_gives_way_only_to_a_quorum_with_better_disks() {
+fn leader_gives_way_to_a_quorum_with_better_disks_or_if_its_own_hangs() {
     for (own, followers, gives_way) in [
         (Stalled, &[(N2, Fast), (N3, Fast)][..], true),
         (Stalled, &[(N2, Stalled), (N3, Stalled)], false),
@@ -48,8 +48,8 @@ fn leader_gives_way_only_to_a_quorum_with_better_disks() {
         (Slow, &[(N2, Fast)], false),
         (Hung, &[(N2, Fast), (N3, Fast)], true),
         (Hung, &[(N2, Slow), (N3, Stalled)], true),
-        (Hung, &[(N2, Fast), (N3, Hung)], false),
-        (Hung, &[(N2, Fast)], false),
+        // The third node may be alive, and only cut off from the leader.
+        (Hung, &[(N2, Fast)], true),
     ] {
         let mut node = leader_with_unsynced_vote(followers);
         node.driver.on_disk_health(own);
@@ -128,8 +128,10 @@ fn new_leader_whose_catch_up_waits_for_its_disk_stays() {
 }
 
 #[test]
-fn leader_with_a_slow_disk_adds_a_batch_each_half_second() {
-    for (own, batches) in [(Fast, [2, 2]), (Stalled, [4, 8])] {
+fn leader_that_waits_for_slow_disks_adds_a_batch_each_half_second() {
+    for (own, follower, batches) in
+        [(Fast, Fast, [2, 2]), (Fast, Stalled, [4, 8]), (Stalled, Stalled, [4, 8])]
+    {
         let mut node = Harness::new(Mode::Append);
         node.become_leader(Vec::new());
         node.driver.on_disk_health(own);
@@ -137,11 +139,11 @@ fn leader_with_a_slow_disk_adds_a_batch_each_half_second() {
         let proposed = [13, 60].map(|commands| {
             for _ in 0..commands {
                 node.append(1);
-                lead(&mut node, 100, &[(N2, Stalled)]);
+                lead(&mut node, 100, &[(N2, follower)]);
             }
             node.proposals().len()
         });
-        assert_eq!(proposed, batches, "{own:?}");
+        assert_eq!(proposed, batches, "{own:?} with {follower:?}");
     }
 }
 
