@@ -191,7 +191,7 @@ impl FaultInjector {
     /// A connection works until its first larger write, and then stalls in that direction.
     pub fn limit_packets(&self, from: &str, to: &str, max_bytes: usize) {
         self.change(|state| {
-            state.link(from, to).max_packet_bytes.store(max_bytes, Ordering::Release)
+            state.link(from, to).max_packet_bytes.store(max_bytes, Ordering::Release);
         });
     }
 

@@ -41,7 +41,7 @@ pub async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
         loop {
             match call().await {
                 Err(error @ (CallError::TimedOut | CallError::ConnectionLost)) => {
-                    last_error = error
+                    last_error = error;
                 }
                 Err(error) if error.is_connect_timeout() => last_error = error,
                 result => return result,

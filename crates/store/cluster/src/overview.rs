@@ -175,7 +175,7 @@ impl Overview {
             && !self.emptied.contains(&node)
     }
 
-    /// Returns the word for a node that does not work: `not-reached`, `down` if its process or its data
+    /// Returns the word for a node that does not work. That is `not-reached`, `down` if its process or its data
     /// directory is gone, or `failing` if it answers.
     #[must_use]
     pub fn absence(&self, node: NodeId) -> &'static str {
