@@ -175,6 +175,12 @@ async fn ask_until(
             {
                 return Ok(registry.with_addresses(&addresses));
             }
+            Ok(Description { cluster: Some(cluster), .. }) => {
+                format!("it is new, and waits for its --cluster {cluster}: see its log")
+            }
+            Ok(Description { caller: Some(caller), .. }) => {
+                format!("it is new, but the node at {caller} calls it: see its log")
+            }
             Ok(Description { join, .. }) => {
                 let join: Vec<_> = join.into_iter().collect();
                 format!("it is new, and waits for the nodes of --join {}", join.join(","))

@@ -146,7 +146,7 @@ pub(crate) enum Failure {
     #[error("{0}")]
     Denied(String),
     /// The node is empty, and the caller may not ask it.
-    #[error("it is new, and waits for the nodes of its --join")]
+    #[error("it is new, and waits for other nodes: see its log")]
     Empty,
     #[error("{0}")]
     Other(String),
