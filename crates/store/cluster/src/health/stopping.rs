@@ -5,7 +5,7 @@
 
 use protocol::NodeId;
 
-use super::{GroupStatus, MAX_LAG_SLOTS, Report};
+use super::{GroupStatus, MAX_LAG_SLOTS, MemberState, Report};
 use crate::{
     planner::name_nodes,
     registry::{FIRST_SET, GroupId, Phase, Registry},
@@ -59,9 +59,14 @@ fn check_group(
         return Err(StopObstacle::Never(format!("it is the only voter of {id}: {step}")));
     }
 
-    let leader = match group.leader_status() {
-        Some(leader) if group.can_read => leader,
-        _ => return Err(StopObstacle::NotYet(format!("{id} has no leader that answers"))),
+    let health = group.quorum_health();
+    if !health.is_serving() {
+        return Err(StopObstacle::NotYet(format!("{id} has {}", health.text)));
+    }
+    let Some(leader) = group.leader_status() else {
+        return Err(StopObstacle::NotYet(format!(
+            "the leader of {id} does not answer this client"
+        )));
     };
 
     // What the leader knows of a node that has just returned may date from before its outage.
@@ -76,6 +81,8 @@ fn check_group(
     if current.len() < group.majority() {
         return Err(StopObstacle::NotYet(if missing.is_empty() {
             format!("{id} has too few voters to go on without it")
+        } else if missing.iter().all(|other| group.state(*other) == MemberState::NotReached) {
+            format!("{id} waits for {} to answer this client", name_nodes(missing))
         } else {
             format!("{id} waits for {} to be up and to catch up", name_nodes(missing))
         }));

@@ -226,10 +226,11 @@ fn add_recent_changes(view: &mut Overview, groups: &Groups, outages: &Outages) {
         let is_out_of_reach = |(id, outage): (&GroupId, &Outage)| {
             Some(id.set()) == set && *outage == Outage::NotReached
         };
-        if outages.iter().any(is_out_of_reach) {
-            view.stopped.remove(&node);
-        } else {
+        if !outages.iter().any(is_out_of_reach) {
             add_recent_change(view, groups, node);
+        } else if view.leader(GroupId::Registry).is_none() {
+            // Without that leader, the view has only what this program has seen.
+            view.stopped.remove(&node);
         }
     }
 
@@ -249,11 +250,17 @@ fn add_recent_change(view: &mut Overview, groups: &Groups, node: NodeId) {
         return;
     }
 
-    if asked.iter().any(|group| group.has_replied(node) || group.may_hear(node)) {
+    if asked.iter().any(|group| group.has_replied(node) || group.is_working(node)) {
         view.stopped.remove(&node);
         if !view.is_up(node) && asked.iter().all(|group| group.state(node).is_up()) {
             view.contacts.insert(node, Contact::Up(Duration::ZERO));
         }
+        return;
+    }
+
+    // Only the view can tell of a node whose leader has not replied either.
+    let is_down = asked.iter().any(|group| group.state(node) == MemberState::Down);
+    if !is_down && asked.iter().any(|group| group.may_hear(node)) {
         return;
     }
 
@@ -265,7 +272,7 @@ fn add_recent_change(view: &mut Overview, groups: &Groups, node: NodeId) {
             report.replicas.remove(&node);
         }
     }
-    if asked.iter().any(|group| group.state(node) == MemberState::Down) {
+    if is_down {
         view.stopped.insert(node);
     } else {
         view.stopped.remove(&node);
@@ -386,6 +393,9 @@ fn headline(
     }
 
     let margin = match tolerance.nodes {
+        0 if up == nodes.len() && not_reached > 0 => {
+            "but too few are reached to tell what it survives".to_owned()
+        }
         0 if up == nodes.len() => "one failure stops it".to_owned(),
         0 => "one more failure stops it".to_owned(),
         tolerated if view.registry.sets.len() == 1 => format!("{tolerated} more can fail"),

@@ -100,6 +100,20 @@ async fn silent_nodes_are_not_reached_and_stopped_ones_are_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stopped_node_is_down_although_the_client_does_not_reach_its_leader() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let [leader, stopped, _] = simulation.by_role().await[..] else { panic!("three nodes") };
+    simulation.kill(stopped).await;
+    simulation.cut("admin", &format!("db{leader}"));
+    sleep(SETTLE_TIME).await;
+
+    let report = simulation.inspect().await;
+    let status = report.summary();
+    assert!(status.contains("is down: start it again"), "{status}");
+    assert_eq!(report.not_reached.len(), 1, "{status}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_that_has_just_fallen_silent_does_not_cost_the_whole_timeout() {
     for role in 0..3 {
         let simulation = Simulation::with(3, 1).await;
