@@ -238,10 +238,15 @@ impl Ports {
 
 /// Returns the address at which a client on this machine reaches a node that is bound to `bound`.
 pub(crate) fn local_addr(bound: &str) -> Addr {
-    match bound.parse::<SocketAddr>() {
-        Ok(addr) if addr.ip().is_unspecified() => format!("127.0.0.1:{}", addr.port()).into(),
-        _ => bound.into(),
+    let Ok(addr) = bound.parse::<SocketAddr>() else { return bound.into() };
+    if !addr.ip().is_unspecified() {
+        return bound.into();
     }
+
+    // `[::]` takes IPv4 only if the system allows that, and a container may lack `[::1]`.
+    let has_ipv6_loopback = addr.is_ipv6() && TcpListener::bind("[::1]:0").is_ok();
+    let host = if has_ipv6_loopback { "[::1]" } else { "127.0.0.1" };
+    format!("{host}:{}", addr.port()).into()
 }
 
 /// Runs a gateway without a node, until a signal.
