@@ -99,8 +99,11 @@ pub fn findings(view: &Overview) -> Vec<Finding> {
 
 /// Explains why a set is stuck as a whole, or else its nodes that are down and its next step.
 fn explain_set(view: &Overview, gid: Gid) -> Vec<Notice> {
-    if let Some(notice) = stalled_founding(view, gid).or_else(|| no_leader(view, gid)) {
+    if let Some(notice) = stalled_founding(view, gid) {
         return vec![notice];
+    }
+    if let Some(notices) = no_leader(view, gid) {
+        return notices;
     }
 
     let mut notices: Vec<_> =
@@ -123,20 +126,18 @@ fn stalled_founding(view: &Overview, gid: Gid) -> Option<Notice> {
 }
 
 /// Explains a set in which some group has no leader.
-fn no_leader(view: &Overview, gid: Gid) -> Option<Notice> {
+fn no_leader(view: &Overview, gid: Gid) -> Option<Vec<Notice>> {
     if view.memberships(gid).is_some() {
         return None;
     }
     // The store does not depend on a set that has no keys.
     if view.shards.is_some() && !needs_repair(view, gid) {
-        return progress(view, gid);
+        return progress(view, gid).map(|notice| vec![notice]);
     }
 
     let missing = missing_voters_of_set(view, gid);
     if missing.is_empty() {
-        return Some(Notice::in_progress(format!(
-            "{gid} is electing a leader: if that lasts, check the network between its nodes"
-        )));
+        return Some(election(view, gid));
     }
 
     // A node that is not reached may well vote, so only the others can show that a majority is missing.
@@ -148,7 +149,18 @@ fn no_leader(view: &Overview, gid: Gid) -> Option<Notice> {
     });
     let problem = if lacks_majority { "no majority" } else { "no leader that answers" };
     let steps = steps_for(view, gid, missing).join(", and ");
-    Some(Notice::blocked(format!("{gid} has {problem}: {steps}")))
+    Some(vec![Notice::blocked(format!("{gid} has {problem}: {steps}"))])
+}
+
+/// Explains a set that has enough voters to elect a leader, and names its nodes that do not work. The
+/// failure of such a node is the usual reason for an election.
+fn election(view: &Overview, gid: Gid) -> Vec<Notice> {
+    let step = "if that lasts, check the network between its nodes";
+    let mut notices = vec![Notice::in_progress(format!("{gid} is electing a leader: {step}"))];
+    for node in view.registry.staying(gid).filter(|node| !view.is_up(*node)) {
+        notices.push(Notice::in_progress(fault_of(view, gid, node).problem));
+    }
+    notices
 }
 
 /// Returns what the operator can do about the `missing` voters of the set `gid`.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::{inspect, registry::FIRST_SET};
-use protocol::Gid;
+use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::simulation::{Simulation, TIMEOUT, addr};
@@ -139,6 +139,28 @@ async fn recover_is_not_named_if_a_majority_answers_without_a_leader() {
     let status = simulation.status().await;
     assert!(status.starts_with("not serving") && status.contains("check the network"), "{status}");
     assert_claims_no_loss(&status);
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_node_is_named_while_its_group_elects_a_leader() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let NodeId(missing) = simulation.id(1).await;
+    // The other two answer, but their election lasts.
+    simulation.cut("db2", "db3");
+
+    simulation.faults.isolate("db1");
+    sleep(SETTLE_TIME).await;
+    let status = simulation.status().await;
+    assert!(status.contains("is electing a leader"), "{status}");
+    assert!(status.contains(&format!("node {missing} is not reached")), "{status}");
+
+    simulation.kill(1).await;
+    simulation.faults.clear();
+    simulation.cut("db2", "db3");
+    sleep(SETTLE_TIME).await;
+    let status = simulation.status().await;
+    assert!(status.contains("is electing a leader"), "{status}");
+    assert!(status.contains(&format!("node {missing} is down")), "{status}");
 }
 
 #[tokio::test(start_paused = true)]
