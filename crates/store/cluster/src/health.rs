@@ -648,18 +648,25 @@ impl GroupStatus {
         self.voters().into_iter().filter(|node| self.state(*node).is_up()).collect()
     }
 
-    /// Returns whether the disk of `node` has stalled, and the leader cannot tell yet whether it hangs. The
+    /// Returns whether the disk of `node` has stalled, and nothing shows yet that it is only slow. The
     /// replica may then have the latest slots only in its memory.
     fn may_hang(&self, node: NodeId) -> bool {
-        self.peer(node).is_some_and(|peer| peer.is_disk_stalled)
+        if let Some(peer) = self.peer(node) {
+            return peer.is_disk_stalled;
+        }
+
+        // No replica reports on the leader. Its stall passes for slowness only if all disks are slow.
+        self.replica(node).is_some_and(|replica| replica.disk.is_stalled())
+            && self.replicas().any(|replica| replica.disk == DiskHealth::Fast)
     }
 
-    /// Returns those of `nodes` that have room for writes. If the group has no majority with room anyway,
-    /// it loses nothing with a further full node, and so all count.
+    /// Returns those of `nodes` that have room for writes. If the group is known to have no majority with
+    /// room anyway, it loses nothing with a further full node, and so all count.
     fn with_room(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
-        let has_room = |node: &NodeId| self.replica(*node).is_some_and(|replica| !replica.is_full);
-        if self.voters_up().into_iter().filter(has_room).count() >= self.majority() {
-            nodes.retain(has_room);
+        let is_full = |node: NodeId| self.replica(node).is_some_and(|replica| replica.is_full);
+        let may_take_writes = |node: &NodeId| self.may_vote(*node) && !is_full(*node);
+        if self.voters().into_iter().filter(may_take_writes).count() >= self.majority() {
+            nodes.retain(|node| !is_full(*node));
         }
         nodes
     }

@@ -17,8 +17,8 @@ use protocol::{DiskHealth, DiskId, Gid, NodeId};
 /// remembers all others as caught up.
 ///
 /// `u` is up, `d` is down, `s` is silent, `?` answers only the leader, and `c` is cut off from the
-/// leader. `h` has a hung disk, `t` one that has just stalled, `z` a slow one, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a
-/// learner, and `b` is far behind.
+/// leader. `h` has a hung disk, `t` one that has just stalled, `z` a slow one, `f` a full one, `w` a wiped
+/// one, and `x` a different state. `l` is a learner, and `b` is far behind.
 fn group(gid: u32, letters: &str) -> GroupStatus {
     let members: Vec<_> = (1..).map(NodeId).zip(letters.chars()).collect();
     let member = |node: NodeId| Member::new(DiskId(node.0.into()), format!("host:{}", node.0));
@@ -125,13 +125,15 @@ fn replica_is_ready_only_if_it_votes_under_a_leader_that_has_replied() {
     }
 }
 
+/// Returns whether node 2 of `group` is safe to stop.
+fn is_safe(group: GroupStatus) -> bool {
+    let groups = vec![(Some(GroupId::Locks), group)];
+    let report = Report { groups, ..Report::unreachable("") };
+    check_stop(&Registry::default(), &report, NodeId(2)).is_ok()
+}
+
 #[test]
 fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority() {
-    let is_safe = |group| {
-        let groups = vec![(Some(GroupId::Locks), group)];
-        let report = Report { groups, ..Report::unreachable("") };
-        check_stop(&Registry::default(), &report, NodeId(2)).is_ok()
-    };
     for letters in ["uuu", "zzz", "fff", "uff", "ufu", "udu", "ulud", "uuuud", "uuubu"] {
         assert!(is_safe(group(0, letters)), "{letters}");
     }
@@ -149,6 +151,20 @@ fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority()
     leader.applied.0 = 1000;
     assert!(!is_safe(returned));
     assert!(check_stop(&Registry::default(), &Report::unreachable(""), NodeId(2)).is_err());
+}
+
+#[test]
+fn leader_whose_disk_has_stalled_counts_only_if_all_disks_are_slow() {
+    for (letters, is_expected) in [("tuu", false), ("tuz", false), ("tzz", true)] {
+        assert_eq!(is_safe(group(0, letters)), is_expected, "{letters}");
+    }
+}
+
+#[test]
+fn node_that_may_be_needed_for_a_majority_with_room_is_not_safe_to_stop() {
+    for (letters, is_expected) in [("ubf", false), ("u?f", false), ("udf", true)] {
+        assert_eq!(is_safe(group(0, letters)), is_expected, "{letters}");
+    }
 }
 
 #[test]
