@@ -13,7 +13,7 @@ use net::{Addr, Identity, budget::Budget};
 use paxosrsm::memory::MemoryLimit;
 use protocol::{DiskId, NodeId};
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{Instant, sleep},
 };
 
@@ -35,6 +35,10 @@ pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// found a new cluster if no search reaches them.
 pub(super) const MAX_TIME_TO_SEARCH: Duration = MAX_SILENCE.saturating_add(SEARCH_INTERVAL);
 
+/// The most requests for which a node tests its links at a time. Further requests wait. Each test opens a
+/// connection to every other node of the set, so one client could otherwise use up the node's open files.
+const MAX_LINK_TESTS: usize = 16;
+
 /// The state and the connections that all tasks of a node use.
 pub(super) struct Host {
     pub(super) config: Config,
@@ -49,6 +53,8 @@ pub(super) struct Host {
     pub(super) registry: watch::Sender<Registry>,
     /// The time until which a restore may take the data beyond the node's limits.
     pub(super) restoring_until: watch::Sender<Option<Instant>>,
+    /// A permit for each of the [`MAX_LINK_TESTS`].
+    pub(super) link_tests: Semaphore,
     instance: u64,
     disk: DiskId,
     pub(super) address: String,
@@ -89,6 +95,7 @@ impl Host {
             router,
             registry: watch::Sender::new(file.registry.clone()),
             restoring_until: watch::Sender::new(None),
+            link_tests: Semaphore::new(MAX_LINK_TESTS),
             instance,
             disk: file.disk,
             address: file.address.clone(),

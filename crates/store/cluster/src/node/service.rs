@@ -95,6 +95,7 @@ async fn forward_overview(host: &Host) -> Result<Reply, String> {
 
 /// Returns those of `nodes` that are in this node's set, and answer it.
 async fn reach(host: &Host, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let _permit = host.link_tests.acquire().await.expect("the semaphore is never closed");
     let book = &host.address_book();
     let Some(gid) = book.set_of(host.id) else { return BTreeSet::new() };
     let others = book.nodes_of(gid).filter(|node| *node != host.id && nodes.contains(node));

@@ -1,13 +1,18 @@
 //! Whether a node is safe to stop, with real nodes in virtual time.
 
-use std::{assert_matches, time::Duration};
+use std::{assert_matches, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use cluster::{Config, Node, health::StopObstacle};
-use net::Addr;
+use cluster::{
+    Config, Node, SERVICE,
+    health::StopObstacle,
+    message::{Reply, Request},
+};
+use futures_util::future::join_all;
+use net::{Addr, ConnectionLimits, Identity, PeerTransport, Peers, PeersConfig};
 use protocol::Gid;
 use tokio::time::{Instant, sleep};
 
-use crate::simulation::{Simulation, TIMEOUT};
+use crate::simulation::{Simulation, TIMEOUT, addr};
 
 /// Restarts each of `machines` as soon as it is safe to stop. The store must serve without it.
 pub async fn restart_each(simulation: &mut Simulation, machines: &[u16]) {
@@ -128,4 +133,40 @@ async fn follower_that_lacks_one_large_write_does_not_count() {
     assert_waits(&simulation, other).await;
     let status = simulation.status().await;
     assert!(status.starts_with("degraded") && status.contains("is catching up"), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_to_test_a_link_wait_for_their_turn() {
+    const MAX_LINK_TESTS: usize = 16;
+    let simulation = Simulation::with(3, 1).await;
+    let asked = simulation.id(1).await;
+    let other = simulation.id(2).await;
+    let config = PeersConfig {
+        identity: Identity::client(),
+        service: SERVICE.to_owned(),
+        addrs: [(asked, addr(1))].into(),
+        limits: ConnectionLimits::CLIENT,
+        call_timeout: |_| TIMEOUT,
+        seed: 0,
+    };
+    let client = Peers::<Request, Reply>::new(simulation.network("client"), config);
+
+    // The nodes open some of their own connections only a few seconds after their start.
+    sleep(Duration::from_secs(15)).await;
+    let delay = Duration::from_millis(100);
+    simulation.faults.delay("db1", "db2", delay);
+    simulation.faults.delay("db2", "db1", delay);
+    simulation.connections.store(0, Relaxed);
+
+    let calls = (0..3 * MAX_LINK_TESTS).map(|_| client.call(asked, Request::Reach([other].into())));
+    // A test needs two round trips after it has connected, so none has ended by then.
+    let count_connections = async {
+        sleep(3 * delay).await;
+        simulation.connections.load(Relaxed)
+    };
+    let (replies, connections) = tokio::join!(join_all(calls), count_connections);
+    assert_eq!(connections, MAX_LINK_TESTS);
+    for reply in replies {
+        assert_matches!(reply, Ok(Reply::Reached(nodes)) if nodes.contains(&other));
+    }
 }
