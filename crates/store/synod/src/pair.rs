@@ -7,6 +7,7 @@ use cluster::{
     inspect::{PROBE_TIMEOUT, RETRY_INTERVAL, ask_node},
 };
 use futures_util::future::join_all;
+use net::limits::FIRST_CALL_TIMEOUT;
 use pbservice::ServerRole;
 use protocol::DiskHealth;
 use tokio::time::{Instant, sleep};
@@ -73,7 +74,7 @@ async fn ask_servers(
         let node = entry.server.member.node;
         // The verdict does not depend on an idle server, so a dead one must not delay it.
         let is_idle = entry.role == viewservice::ViewRole::Idle;
-        let time_limit = if is_idle { time_limit.min(PROBE_TIMEOUT) } else { time_limit };
+        let time_limit = if is_idle { time_limit.min(FIRST_CALL_TIMEOUT) } else { time_limit };
         (node, ask_node(time_limit, || store.status(node)).await)
     });
     join_all(calls).await

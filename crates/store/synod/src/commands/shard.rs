@@ -16,7 +16,7 @@ use cluster::{
     registry::FIRST_SET,
 };
 use futures_util::future::join_all;
-use net::{CallError, NodeAddrs};
+use net::{CallError, NodeAddrs, limits::FIRST_CALL_TIMEOUT};
 use paxosrsm::survivor::check_name;
 use protocol::NodeId;
 use serde_json::json;
@@ -418,10 +418,10 @@ impl Admin {
             }
 
             let group = self.store.group(gid, &map);
-            let nodes = replica_statuses(&group, PROBE_TIMEOUT).await;
+            let nodes = replica_statuses(&group, FIRST_CALL_TIMEOUT).await;
             let is_full =
                 nodes.iter().flat_map(|(_, status)| status).any(|status| status.replica.is_full);
-            let overview = group_overview(group, PROBE_TIMEOUT).await;
+            let overview = group_overview(group, FIRST_CALL_TIMEOUT).await;
             let state = match overview {
                 None => "does not answer but is needed",
                 Some(_) if is_full => "has a node that is out of space",
