@@ -93,11 +93,12 @@ async fn recover_refuses_while_the_name_server_hides_whether_the_others_run() {
         node.prepare(&simulation.network("db3"), &[], Duration::from_secs(5)).await.map(drop)
     };
 
-    simulation.faults.forget_names("db3");
+    // The earlier answers would lead to the running nodes, but the names may have changed since.
     simulation.faults.set_name_server("db3", FAILING);
     let result = prepare(&simulation).await;
     assert_matches!(result, Err(RecoveryError::Unreachable(text)) if text.contains("name server"));
 
+    simulation.faults.forget_names("db3");
     let slow = NameServer { is_failing: false, ..SILENT };
     simulation.faults.set_name_server("db3", slow);
     assert_matches!(prepare(&simulation).await, Err(RecoveryError::MemberIsUp(_)));

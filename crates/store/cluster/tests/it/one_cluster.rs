@@ -48,7 +48,8 @@ async fn other_name_of_a_listed_node_needs_no_connections_until_it_leads_elsewhe
     simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
 
-    sleep(Duration::from_secs(5)).await;
+    // The nodes open some of their own connections only a few seconds after their start.
+    sleep(Duration::from_secs(15)).await;
     simulation.connections.store(0, Relaxed);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(simulation.connections.load(Relaxed), 0);

@@ -164,6 +164,23 @@ async fn missing_node_is_named_while_its_group_elects_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn group_whose_read_takes_longer_than_the_timeout_is_called_slow() {
+    let simulation = Simulation::with(3, 1).await;
+    let delay = Duration::from_millis(100);
+    for (one, other) in [("db1", "db2"), ("db1", "db3"), ("db2", "db3")] {
+        simulation.faults.delay(one, other, delay);
+        simulation.faults.delay(other, one, delay);
+    }
+    sleep(SETTLE_TIME).await;
+
+    // Each node answers at once, but a read needs a round trip between them.
+    let network = simulation.network("admin");
+    let status = inspect::cluster(&network, &[addr(1)], None, delay).await.summary();
+    assert!(status.contains("group 1 has a leader and a majority, but is slow"), "{status}");
+    assert_claims_no_loss(&status);
+}
+
+#[tokio::test(start_paused = true)]
 async fn status_says_which_keys_still_work() {
     for (gid, sentence) in [
         (SECOND_SET, "the keys of group 1 still work, but not those of group 2"),

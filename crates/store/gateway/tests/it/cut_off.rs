@@ -178,7 +178,7 @@ async fn idle_connections_are_closed_and_new_ones_refused_until_the_cut_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exactly_the_answered_commands_of_a_pipeline_are_applied() {
+async fn no_unanswered_command_of_a_pipeline_is_applied() {
     const COMMANDS: usize = 500;
     let site = Site::start().await;
     let mut redis = site.redis().await;

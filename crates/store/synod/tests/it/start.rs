@@ -23,6 +23,7 @@ use crate::{
         exit_code, json_lines, lacks_linux, limit_file_size, signal, stderr, stdout, tempdir,
         wait_until,
     },
+    monitoring::get,
 };
 
 /// The output of `node list -o json`.
@@ -458,6 +459,29 @@ fn cluster_id_from_status_keeps_nodes_and_clients_from_any_other_cluster() {
     let output = machines.run(&format!("put key value --cluster {id}"));
     assert_fails(&output, EXIT_ENVIRONMENT, "leads to another cluster");
     assert_fails(&machines.run("get key --cluster production"), EXIT_USAGE, "hexadecimal");
+
+    // Nor does a gateway with the id use that cluster, or a recovery its directory.
+    let http = machines.addr(2);
+    let line = format!("serve gateway --addr {} --http {http} --cluster {id}", machines.addr(1));
+    let _gateway = machines.spawn(&line);
+    wait_until("the gateway refuses", || get(http, "/v1/kv/key").body.contains("another cluster"));
+    machines.kill(&[1]);
+    let output = machines.run(&format!("node recover --data data-1 --cluster {id}"));
+    assert_fails(&output, EXIT_USAGE, "correct --data or --cluster");
+}
+
+#[test]
+fn node_that_hangs_is_not_reached_and_one_that_has_exited_is_down() {
+    let mut machines = Machines::launch(3);
+    let has_state = |machines: &Machines, state: &str| {
+        let mut nodes = machines.list().nodes.into_iter();
+        nodes.any(|node| node["address"] == machines.addr(1) && node["state"] == state)
+    };
+
+    machines.suspend(&[1]);
+    wait_until("the node is not reached", || has_state(&machines, "not-reached"));
+    machines.kill(&[1]);
+    wait_until("the node is down", || has_state(&machines, "down"));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::{
     harness::{
         BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, assert_not_serving,
-        json_lines, stderr, stdout,
+        json_lines, stderr, stdout, wait_until,
     },
     primary_backup::{IN_MEMORY, start_pb_store},
     sharded::start_two_groups,
@@ -48,11 +48,13 @@ fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
 
         for &id in victims {
             store.kill(NodeId(id)).unwrap();
-            let text = assert_fits(&store.run("status -o table"));
             let addr = store.addr(NodeId(id)).as_str();
-            let row = text.lines().find(|line| line.ends_with(addr)).expect(&text);
+            let mut text = String::new();
             // For a moment, the others still report to be in contact with the node.
-            assert!(row.contains(" down ") || row.contains(" not-reached "), "{text}");
+            wait_until("the node is called down", || {
+                text = assert_fits(&store.run("status -o table"));
+                text.lines().find(|line| line.ends_with(addr)).expect(&text).contains(" down ")
+            });
             let cause = format!("\nno reply from node {id} at {addr}: ");
             assert_eq!(text.matches(&cause).count(), 1, "{text}");
         }
