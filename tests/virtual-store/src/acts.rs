@@ -9,7 +9,8 @@ use tokio::time::sleep;
 use virtual_hardware::{disk::Condition, event_log::tell};
 
 use crate::{
-    faults::{Cut, OUTAGES, Outage, within},
+    checks::retry,
+    faults::{Cut, MAX_PACKET_BYTES, OUTAGES, Outage, within},
     machine::Machine,
     world::{DOWN_AFTER, World, names},
 };
@@ -261,6 +262,23 @@ impl World {
         };
         let cut = self.pick(&[Cut::Both, Cut::Outward, Cut::Inward]);
         self.partition(machine, others, cut, check).await;
+        self.withhold_large_writes(machine).await;
+    }
+
+    /// Lets the follower `machine` get heartbeats, but no large write. The observer checks that the store
+    /// does not count on that follower.
+    async fn withhold_large_writes(&self, machine: &Machine) {
+        // So many keys that each set has one of them.
+        let keys: Vec<_> = (0..16).map(|number| format!("large {number}")).collect();
+        let client = self.operator_client().await;
+        let write = async {
+            for key in &keys {
+                let put = async || client.put(key.clone(), vec![0; 4 * MAX_PACKET_BYTES]).await;
+                retry(put).await.expect("a majority gets the write");
+            }
+            sleep(Duration::from_secs(8)).await;
+        };
+        self.drop_large_packets(machine, write).await;
     }
 
     /// Lets all name servers fail, and then a leader. The other nodes must go on serving.

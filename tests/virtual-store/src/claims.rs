@@ -7,6 +7,7 @@ use cluster::{
     inspect,
 };
 use net::Network;
+use paxosrsm::message::ReplicaStatus;
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
 use virtual_hardware::event_log::tell;
@@ -34,9 +35,12 @@ impl World {
 
     /// Keeps running `status`, and checks each verdict.
     pub async fn keep_checking_status(&self, observer: &Observer) -> ! {
+        let mut previous = Report::unreachable("");
         loop {
             sleep(STATUS_INTERVAL).await;
-            self.checked_status(observer).await;
+            let report = self.checked_status(observer).await;
+            check_margin(&report, &previous);
+            previous = report;
         }
     }
 
@@ -54,9 +58,6 @@ impl World {
             has_run_throughout
                 && !matches!(group.state(node), MemberState::DiskHangs | MemberState::Refused)
         };
-        let has_replied = |group: &GroupStatus, node: NodeId| {
-            group.nodes.iter().any(|(asked, reply)| *asked == node && reply.is_ok())
-        };
 
         let summary = report.summary();
         for finding in &report.findings {
@@ -65,10 +66,9 @@ impl World {
                 !finding.contains("no majority") || !each_has_majority(&report, set, could_vote),
                 "truth: a majority of {set} runs, but the store is {summary}"
             );
-            assert!(
-                !finding.contains("recover") || !each_has_majority(&report, set, has_replied),
-                "truth: a majority of {set} has answered, but the store is {summary}"
-            );
+            if finding.contains("recover") {
+                check_last_resort(&report, set, finding);
+            }
         }
         report
     }
@@ -134,6 +134,85 @@ impl World {
     }
 }
 
+/// Requires evidence for a `finding` that points to `node recover` for `set`.
+fn check_last_resort(report: &Report, set: Gid, finding: &str) {
+    assert!(finding.contains("are lost for good"), "truth: no condition is named in {finding}");
+
+    let has_reply = report.groups.iter().any(|(_, group)| replicas(group).next().is_some());
+    assert!(has_reply, "truth: no node has answered, but {finding}");
+
+    let has_replied = |group: &GroupStatus, node| replica(group, node).is_some();
+    assert!(
+        !each_has_majority(report, set, has_replied),
+        "truth: a majority of {set} has answered, but {finding}"
+    );
+
+    // A leader that has answered itself may have lost its majority.
+    let follows_silent_leader = |group: &GroupStatus| {
+        let mut leaders = replicas(group).filter_map(|replica| replica.consensus.leader);
+        leaders.next().is_some_and(|leader| !has_replied(group, leader))
+            && leaders.all(|leader| !has_replied(group, leader))
+    };
+    assert!(
+        !groups_of(report, set).all(follows_silent_leader),
+        "truth: a node that has answered knows the leaders of {set}, but {finding}"
+    );
+}
+
+/// Requires the margin in `report` to rest on voters that have room, and have all that the `previous` report
+/// has shown as committed.
+fn check_margin(report: &Report, previous: &Report) {
+    let (Some(tolerance), Some(shards)) = (report.tolerance, &report.shards) else { return };
+
+    for (id, group) in &report.groups {
+        let Some((_, earlier)) = previous.groups.iter().find(|(other, _)| other == id) else {
+            continue;
+        };
+        let Some(voters) = voters(group) else { continue };
+        let is_without_keys = group.gid.is_some() && !shards.owners.contains(&group.gid);
+        if !group.can_read || is_without_keys {
+            continue;
+        }
+
+        // A group that has restarted or was recovered may know of fewer slots than before.
+        let required = committed(earlier).min(committed(group));
+        let majority = voters.len() / 2 + 1;
+        let mut able: Vec<_> = voters.iter().filter_map(|node| replica(group, *node)).collect();
+        able.retain(|replica| replica.consensus.committed.0 >= required);
+        // A group that refuses writes anyway loses nothing with a further full node.
+        let works = |replica: &&&ReplicaStatus| !replica.is_full && group.is_working(replica.me);
+        if able.iter().filter(works).count() >= majority {
+            able.retain(|replica| !replica.is_full);
+        }
+
+        assert!(
+            tolerance.nodes <= able.len().saturating_sub(majority),
+            "truth: only {} voters of {id:?} have its log and room, but the store is {}",
+            able.len(),
+            report.summary()
+        );
+    }
+}
+
+/// Iterates over the replicas that have replied.
+fn replicas(group: &GroupStatus) -> impl Iterator<Item = &ReplicaStatus> {
+    group.nodes.iter().flat_map(|(_, reply)| reply).map(|status| &status.replica)
+}
+
+fn replica(group: &GroupStatus, node: NodeId) -> Option<&ReplicaStatus> {
+    replicas(group).find(|replica| replica.me == node)
+}
+
+/// Returns the number of slots that any replica knows to be committed.
+fn committed(group: &GroupStatus) -> u64 {
+    replicas(group).map(|replica| replica.consensus.committed.0).max().unwrap_or_default()
+}
+
+fn groups_of(report: &Report, set: Gid) -> impl Iterator<Item = &GroupStatus> {
+    let of_set = report.groups.iter().filter(move |(id, _)| id.is_some_and(|id| id.set() == set));
+    of_set.map(|(_, group)| group)
+}
+
 /// Returns the set that a sentence such as `group 2 has no majority` begins with.
 fn subject(sentence: &str) -> Option<Gid> {
     let (number, _) = sentence.strip_prefix("group ")?.split_once(' ')?;
@@ -142,8 +221,7 @@ fn subject(sentence: &str) -> Option<Gid> {
 
 /// Returns the voters of the newest membership that a replica has reported.
 fn voters(group: &GroupStatus) -> Option<Vec<NodeId>> {
-    let statuses = group.nodes.iter().flat_map(|(_, reply)| reply);
-    let memberships = statuses.flat_map(|status| &status.replica.consensus.membership);
+    let memberships = replicas(group).flat_map(|replica| &replica.consensus.membership);
     Some(memberships.max_by_key(|membership| membership.number)?.voters.keys().copied().collect())
 }
 
@@ -153,8 +231,7 @@ fn each_has_majority(
     set: Gid,
     condition: impl Fn(&GroupStatus, NodeId) -> bool,
 ) -> bool {
-    let mut groups = report.groups.iter().filter(|(id, _)| id.is_some_and(|id| id.set() == set));
-    groups.all(|(_, group)| {
+    groups_of(report, set).all(|group| {
         // If no member has replied, the voters are among the silent nodes.
         let silent = group.nodes.iter().filter(|(_, reply)| reply.is_err()).map(|(node, _)| *node);
         let voters = voters(group).unwrap_or_else(|| silent.collect());

@@ -69,6 +69,9 @@ const LONG_OUTAGE: Range<Duration> = Duration::from_secs(21)..Duration::from_sec
 /// The number of calls that one client starts just before such an outage.
 const CALLS_BEFORE_OUTAGE: usize = 12;
 
+/// The size above which a faulty link drops packets. Heartbeats pass, and so does the test of the links.
+pub const MAX_PACKET_BYTES: usize = 12 << 10;
+
 /// The set that a long outage hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
@@ -228,6 +231,22 @@ impl World {
         for (from, to) in cut.links(machine, hosts) {
             self.links.heal(from, to);
         }
+    }
+
+    /// Drops the large packets from all machines to `machine`, until `end` returns.
+    pub async fn drop_large_packets(&self, machine: &Machine, end: impl Future<Output = ()>) {
+        let set_limit = |max_bytes| {
+            for other in self.machines() {
+                self.links.limit_packets(other.addr.as_str(), machine.addr.as_str(), max_bytes);
+            }
+        };
+        tell(&format!("fault: no large packet reaches {machine}"));
+        set_limit(MAX_PACKET_BYTES);
+
+        end.await;
+
+        tell(&format!("end of the limit on the packets to {machine}"));
+        set_limit(0);
     }
 
     /// Lets the name servers of `machines` fail or be slow, until `end` returns.

@@ -188,7 +188,8 @@ impl FaultInjector {
 
     /// Drops the packets from `from` to `to` that exceed `max_bytes`, as a link with a wrong MTU does.
     ///
-    /// A connection works until its first larger write, and then stalls in that direction.
+    /// A connection works until its first larger write, and then stalls in that direction. A limit of 0
+    /// ends the fault for the other connections.
     pub fn limit_packets(&self, from: &str, to: &str, max_bytes: usize) {
         self.change(|state| {
             state.link(from, to).max_packet_bytes.store(max_bytes, Ordering::Release);
