@@ -294,26 +294,31 @@ impl World {
         self.start(&leader);
     }
 
-    /// Cuts a leader off from some other machines, and checks what the ready nodes serve meanwhile.
+    /// Cuts a leader off from the other sets, if there are any, and then a leader from random machines.
     async fn cut_links(&self) {
+        // This leader keeps its majority. Few seeds have this act, so that kind is not left to chance.
         let set = self.random_set();
-        let machine = self.leader_of(set).await;
-
-        let mut others = self.machines();
-        others.retain(|other| !Rc::ptr_eq(other, &machine));
-        if others.iter().any(|other| other.is_in_other_set(set)) && self.chance(700) {
-            others.retain(|other| other.set() != Some(set));
-        } else {
-            others = self.some_of(others, 1, 6);
+        let mut outsiders = self.machines();
+        outsiders.retain(|other| other.set() != Some(set));
+        if outsiders.iter().any(|other| other.is_in_other_set(set)) {
+            self.cut_leader(&self.leader_of(set).await, &outsiders).await;
         }
 
+        let leader = self.leader_of(self.random_set()).await;
+        let mut others = self.machines();
+        others.retain(|other| !Rc::ptr_eq(other, &leader));
+        self.cut_leader(&leader, &self.some_of(others, 1, 6)).await;
+    }
+
+    /// Cuts `machine` off from `others`, and checks what the ready nodes serve meanwhile.
+    async fn cut_leader(&self, machine: &Rc<Machine>, others: &[Rc<Machine>]) {
         let check = async {
             // This transaction locks keys on one side of the cut, and cannot finish.
             let client = machine.client.borrow().clone();
             let touch = join_all(client.iter().map(|client| self.workload.touch_accounts(client)));
-            tokio::join!(touch, self.check_ready_nodes_serve(&machine, &others));
+            tokio::join!(touch, self.check_ready_nodes_serve(machine, others));
         };
-        self.partition(&machine, &others, Cut::Both, check).await;
+        self.partition(machine, others, Cut::Both, check).await;
     }
 
     /// Destroys the majority of the disks of a set, or all of a later set. The survivor may have been down for a while.
