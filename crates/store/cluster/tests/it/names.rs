@@ -41,21 +41,23 @@ async fn cluster_is_founded_and_serves_although_each_name_begins_with_a_silent_a
 #[tokio::test(start_paused = true)]
 async fn followers_elect_a_leader_while_the_name_server_is_down() {
     for server in [FAILING, SILENT] {
-        // The third node joins later, so that the second has no reason to call it.
-        let mut simulation = Simulation::new(0).await;
-        simulation.join.truncate(2);
-        for machine in 1..=2 {
-            simulation.start(machine).await;
-        }
-        simulation.wait_for_layout(2, 1).await;
-        simulation.start(3).await;
-        simulation.wait_for_layout(3, 1).await;
+        let mut simulation = Simulation::with(3, 1).await;
+        let [leader, one, other] = simulation.by_role().await[..] else { panic!("three nodes") };
 
-        for machine in 1..=3 {
-            simulation.faults.set_name_server(&format!("db{machine}"), server);
+        // The followers have called each other during the founding. They lose all that remains of it.
+        sleep(TIMEOUT).await;
+        let followers = [one, other].map(|machine| format!("db{machine}"));
+        simulation.faults.reset(&followers[0], &followers[1]);
+        for follower in &followers {
+            simulation.faults.forget_names(follower);
         }
-        let leader = simulation.by_role().await[0];
+        sleep(TIMEOUT).await;
+
+        for follower in &followers {
+            simulation.faults.set_name_server(follower, server);
+        }
         simulation.kill(leader).await;
+        simulation.client().await.put("key", "value").await.expect("a follower takes over");
 
         // This is the client of a gateway, which shares its node's process.
         let survivor = simulation.nodes.keys().next().unwrap();
