@@ -2,22 +2,34 @@
 
 mod large_values;
 
+use std::{
+    io::Write,
+    net::TcpStream,
+    time::{Duration, Instant},
+};
+
 use process_cluster::Topology;
 
-use crate::harness::{
-    EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
-    exit_code, lacks_linux, run, stderr, stdout, tempdir, wait_until,
+use crate::{
+    harness::{
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster,
+        assert_fails, assert_ok, command, exit_code, lacks_linux, run, stderr, stdout, tempdir,
+        wait_until,
+    },
+    redis::{announced, client::encode},
 };
+
+/// Returns the amount in the line `name` of a process's status.
+fn kib(pid: u32, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let (_, rest) = status.split_once(name).unwrap();
+    rest.split_whitespace().next().unwrap().parse().unwrap()
+}
 
 fn assert_peaks_below_limit(store: &TestCluster) {
     for pid in store.pids() {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let kib = |name| -> u64 {
-            let (_, rest) = status.split_once(name).unwrap();
-            rest.split_whitespace().next().unwrap().parse().unwrap()
-        };
         // The system drops the pages of the program's file before it kills a process.
-        let peak = kib("VmHWM:") - kib("RssFile:");
+        let peak = kib(pid, "VmHWM:") - kib(pid, "RssFile:");
         println!("a node has taken {} MiB", peak >> 10);
         assert!(peak < 256 << 10, "a node has taken {peak} KiB");
     }
@@ -55,6 +67,39 @@ fn full_nodes_stay_within_their_memory_restart_and_delete() {
     }
     wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
     assert_peaks_below_limit(&store);
+}
+
+#[test]
+fn timing_idle_node_soon_returns_the_memory_of_a_burst_of_requests() {
+    const CLIENTS: u64 = 100;
+    const REQUEST_KIB: u64 = 900;
+    if lacks_linux("/proc") {
+        return;
+    }
+    let dir = tempdir();
+    let mut start = command("start --listen 127.0.0.1:0 --redis 127.0.0.1:0 --memory 4GiB");
+    let mut node = BackgroundProcess::start(start.current_dir(&dir));
+    node.wait_for_output("the store is ready");
+    let addr = announced(&node.output());
+    let resident_kib = || kib(node.child.id(), "RssAnon:");
+    let idle_kib = resident_kib();
+
+    // No request is completed, so the node holds them all at once, and stores nothing.
+    let request = encode(&["set", "key", &"v".repeat(1 << 20)]);
+    let mut clients = Vec::new();
+    for _ in 0..CLIENTS {
+        let mut client = TcpStream::connect(addr).unwrap();
+        client.write_all(&request[..(REQUEST_KIB << 10) as usize]).unwrap();
+        clients.push(client);
+    }
+    let burst_kib = CLIENTS * REQUEST_KIB;
+    wait_until("the node holds the requests", || resident_kib() > idle_kib + burst_kib * 3 / 4);
+
+    // By itself, the allocator would keep the memory for half a minute or longer.
+    drop(clients);
+    let start = Instant::now();
+    wait_until("the memory is returned", || resident_kib() < idle_kib + burst_kib / 2);
+    assert!(start.elapsed() < Duration::from_secs(10), "it has taken {:?}", start.elapsed());
 }
 
 #[test]
