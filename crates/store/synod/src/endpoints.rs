@@ -161,8 +161,9 @@ impl Endpoints {
             return Err(CliError::new(
                 Exit::Environment,
                 format!(
-                    "not applied: {addr} now leads to another cluster, {found}, and not to \
-                     {expected}: correct --addr or --cluster, or restart this shell or gateway"
+                    "not applied: {addr} leads to another cluster, {found}, and not to \
+                     {expected}: correct --addr or --cluster; a shell or gateway takes another \
+                     cluster only when it is restarted"
                 ),
             ));
         }

@@ -43,6 +43,11 @@ impl Port {
         let listener = TcpListener::bind(addr.as_str()).map_err(OpenError::listen(addr))?;
         Ok(Some(listener))
     }
+
+    /// Returns the host, which is empty if the port is `off`.
+    fn host(&self) -> String {
+        self.0.as_ref().map(|given| given.host.clone()).unwrap_or_default()
+    }
 }
 
 impl FromStr for Port {
@@ -104,6 +109,8 @@ pub(crate) struct ServeFlags {
 pub(crate) struct Ports {
     redis: Option<TcpListener>,
     http: Option<TcpListener>,
+    /// The host of `http` as it was given. A certificate has that name, and mostly not its IP address.
+    http_host: String,
     users: Users,
     /// The memory of the node in this process, if there is one.
     pub(crate) memory: Option<MemoryLimit>,
@@ -129,6 +136,7 @@ impl GatewayFlags {
             Some(port) => port.bind(http_port.try_into().unwrap_or(DEFAULT_HTTP_PORT))?,
             None => ports.bind_default("HTTP", &listen.host, http_port),
         };
+        ports.http_host = self.http.as_ref().map_or(listen.host, Port::host);
         Ok(ports)
     }
 
@@ -150,7 +158,8 @@ impl MonitorFlags {
             Some(port) => port.bind(DEFAULT_HTTP_PORT)?,
             None => None,
         };
-        Ok(Ports { http, ..Ports::new(self.users.as_ref())? })
+        let http_host = self.http.as_ref().map(Port::host).unwrap_or_default();
+        Ok(Ports { http, http_host, ..Ports::new(self.users.as_ref())? })
     }
 }
 
@@ -182,7 +191,14 @@ impl Ports {
             None if security::certificates().is_some() => Users::nobody(),
             None => Users::everybody(),
         };
-        Ok(Self { redis: None, http: None, users, memory: None, remarks: Vec::new() })
+        Ok(Self {
+            redis: None,
+            http: None,
+            http_host: String::new(),
+            users,
+            memory: None,
+            remarks: Vec::new(),
+        })
     }
 
     /// Opens the default port of `protocol`. If that fails, adds a remark.
@@ -204,7 +220,7 @@ impl Ports {
         store: Option<Store>,
         monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
-        let Self { redis, http, users, memory, remarks } = self;
+        let Self { redis, http, http_host, users, memory, remarks } = self;
         let certificates = security::server_certificates();
         for remark in &remarks {
             eprintln!("this process {remark}");
@@ -220,7 +236,7 @@ impl Ports {
             }
         }
         if let Some(listener) = &http {
-            let addr = local_addr(&listener.local_addr()?.to_string());
+            let addr = local_addr(&format!("{http_host}:{}", listener.local_addr()?.port()));
             eprintln!("the console is at http{tls}://{addr}/");
         }
         if users.admits_nobody() {

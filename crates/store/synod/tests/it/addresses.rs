@@ -119,3 +119,15 @@ fn advertised_host_gets_the_port_on_which_the_node_listens() {
     node.wait_for_output("the store is ready");
     assert!(assert_ok(&run(&format!("node list --addr {addr}"))).contains(addr));
 }
+
+/// A certificate would not be valid for the IP address.
+#[test]
+fn log_names_the_console_by_the_name_that_the_node_was_given() {
+    let dir = tempdir();
+    for flags in ["--listen localhost:0", "--listen 127.0.0.1:0 --http localhost:0"] {
+        let mut start = command(&format!("start {flags} --data 'data {flags}'"));
+        let mut node = BackgroundProcess::start(start.env_remove("SYNOD_HTTP").current_dir(&dir));
+        node.wait_for_output("is listening on");
+        assert!(node.output().contains("the console is at http://localhost:"), "{}", node.output());
+    }
+}
