@@ -276,6 +276,7 @@ impl World {
                 let put = async || client.put(key.clone(), vec![0; 4 * MAX_PACKET_BYTES]).await;
                 retry(put).await.expect("a majority gets the write");
             }
+            // The observer compares two reports, and needs a few seconds for each.
             sleep(Duration::from_secs(8)).await;
         };
         self.drop_large_packets(machine, write).await;

@@ -180,8 +180,8 @@ fn check_margin(report: &Report, previous: &Report) {
         let mut able: Vec<_> = voters.iter().filter_map(|node| replica(group, *node)).collect();
         able.retain(|replica| replica.consensus.committed.0 >= required);
         // A group that refuses writes anyway loses nothing with a further full node.
-        let works = |replica: &&&ReplicaStatus| !replica.is_full && group.is_working(replica.me);
-        if able.iter().filter(works).count() >= majority {
+        let with_room = able.iter().filter(|replica| !replica.is_full);
+        if with_room.filter(|replica| group.is_working(replica.me)).count() >= majority {
             able.retain(|replica| !replica.is_full);
         }
 
