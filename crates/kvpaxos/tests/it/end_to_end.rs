@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use kvpaxos::{Client, Expect};
-use layer_suites::{TestCluster, b, wait_until};
+use layer_suites::{TestCluster, wait_until};
 use paxosrsm::{consensus::Role, message::Request};
 use protocol::NodeId;
+use simulator::b;
 
 use crate::harness::{Handle, in_memory, on_disk};
 

@@ -31,7 +31,7 @@ mod memory;
 mod golden;
 mod scripts;
 
-use layer_suites::b;
+use simulator::b;
 
 // The example
 #[path = "../../examples/quickstart.rs"]

@@ -7,12 +7,12 @@ use layer_suites::simulation::{
         Params,
         random_run::{run_kv, setup},
     },
-    random_runs::{power_cut_plan, run, run_seeds, with_drift},
+    random_runs::{run, run_seeds, with_drift},
     replacements,
     sim_cluster::{StoreParams, scenario},
     slow_hardware::{self, group_params, workload},
 };
-use simulator::FaultPlan;
+use simulator::{FaultPlan, power_cut_plan};
 
 /// The rare states that `cargo xtask soak` must reach, as labels of code probes.
 const PROBES: &[&str] = &[

@@ -3,9 +3,9 @@
 use std::{assert_matches, time::Duration};
 
 use protocol::{NodeId, SeqNum};
+use simulator::b;
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
-use layer_suites::b;
 use pbservice::{
     Attempt, AttemptResult, Clerk, ClientReply, Command, NextStep, Request, RequestError, Response,
     SessionId, Submit, Target,

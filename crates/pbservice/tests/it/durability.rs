@@ -4,10 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use layer_suites::{Parts, TestCluster, b};
+use layer_suites::{Parts, TestCluster};
 use net::TcpNetwork;
 use pbservice::{NodeStorage, Record, ServerRole};
 use protocol::{NodeId, Rng};
+use simulator::b;
 use tokio::{task::JoinSet, time::Instant};
 use viewservice::{SERVICE_NODE, View};
 use wal::SimDisk;

@@ -1,6 +1,5 @@
 //! Golden bytes of items, records and messages, which must stay compatible across versions.
 
-use layer_suites::b;
 use pbservice::{
     ClientReply, Command, Digest, ForwardAck, ForwardBatch, ForwardError, Get, NodeStatus, OpNum,
     OpenSession, Record, Reply, Request, RequestError, Response, ServerRole, SessionId, SessionRow,
@@ -8,7 +7,7 @@ use pbservice::{
 };
 use protocol::SeqNum;
 use protocol::{DiskHealth, NodeId, codec};
-use simulator::Golden;
+use simulator::{Golden, b};
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
 fn file(name: &str) -> Golden {

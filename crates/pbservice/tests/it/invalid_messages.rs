@@ -3,7 +3,7 @@
 use std::{assert_matches, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use layer_suites::{TestCluster, b, wait_until};
+use layer_suites::{TestCluster, wait_until};
 use net::{
     CallError, Connection, ConnectionLimits, MemoryNetwork, Network, PeerTransport, Peers,
     PeersConfig, handshake,
@@ -18,6 +18,7 @@ use pbservice::{
 };
 use protocol::NodeId;
 use protocol::SeqNum;
+use simulator::b;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use viewservice::{Incarnation, Member, ViewNum};
 

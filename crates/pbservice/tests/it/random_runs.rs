@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use layer_suites::simulation::{
     pb::{Params, params::random_plan, random_run::run_pb},
-    random_runs::{power_cut_plan, run, run_seeds},
+    random_runs::{run, run_seeds},
     sim_cluster::scenario,
     slow_hardware::{self, workload},
 };
 use protocol::Time;
+use simulator::power_cut_plan;
 
 /// The rare states that `cargo xtask soak` must reach, as labels of code probes.
 const PROBES: &[&str] = &[

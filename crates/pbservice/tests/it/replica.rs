@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
-use simulator::{Driver, SentCall, assert_choice};
+use simulator::{Driver, SentCall, assert_choice, b};
 use viewservice::{
     Incarnation, JoinReply, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
 };
 
-use layer_suites::b;
 use pbservice::{
     ClientReply, Command, Config, ForwardAck, ForwardBatch, ForwardError, Get, Ignored, OpNum,
     OpenSession, Output, Record, Replica, Reply, Request, RequestError, SessionId, StreamItem,

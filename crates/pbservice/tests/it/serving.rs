@@ -3,10 +3,11 @@
 use std::{assert_matches, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use layer_suites::{Parts, TestCluster, VIEW_LABEL, b, wait_until};
+use layer_suites::{Parts, TestCluster, VIEW_LABEL, wait_until};
 use net::{FaultInjector, MemoryNetwork, Network, TcpNetwork};
 use pbservice::{Client, Error, MAX_KEY, MAX_VALUE, ServerRole};
 use protocol::{NodeId, Rng};
+use simulator::b;
 use tokio::time::Instant;
 
 use super::recorder::{Recorder, RecordingClient};

@@ -2,13 +2,14 @@
 
 use std::{assert_matches, sync::Arc, time::Duration};
 
-use layer_suites::{Parts, TestCluster, b, wait_until};
+use layer_suites::{Parts, TestCluster, wait_until};
 use net::{Addr, Inbox, MemoryNetwork, Network, TcpNetwork};
 use pbservice::{
     Client, Config, Error, NodeStorage, OpenError, Reply, Request,
     server::{NodeOptions, Superseded},
 };
 use protocol::NodeId;
+use simulator::b;
 use tokio::runtime::Handle;
 use viewservice::ViewRole;
 

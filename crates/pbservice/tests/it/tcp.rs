@@ -6,10 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use layer_suites::{TestCluster, VIEW_LABEL, b, wait_until};
+use layer_suites::{TestCluster, VIEW_LABEL, wait_until};
 use net::{Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
 use pbservice::{ClientReply, Get, Reply, Request, RequestError, server::SERVICE};
 use protocol::NodeId;
+use simulator::b;
 
 use super::recorder::Recorder;
 

@@ -3,10 +3,11 @@
 use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use layer_suites::{Layer, Parts, TestCluster, b};
+use layer_suites::{Layer, Parts, TestCluster};
 use net::TcpNetwork;
 use protocol::NodeId;
 use shardkv::{Error, Expect, Gid};
+use simulator::b;
 
 #[tokio::test]
 async fn keys_stay_available_as_groups_join_and_leave() {

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 pub use kvpaxos::Command as Op;
-pub use layer_suites::{b, direct::pending_migrations};
+pub use layer_suites::direct::pending_migrations;
 use paxosrsm::{ClientId, SeqNum, StateMachine};
 use shardkv::{
     Command, Group, Query, QueryResult, Response, Version, WriteRequest,
     layer::{Attachment, RequestId},
 };
 use shardmaster::ExpiredClients;
+pub use simulator::b;
 
 pub type Harness = layer_suites::direct::Harness<Group>;
 

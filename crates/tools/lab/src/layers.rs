@@ -15,14 +15,14 @@ use layer_suites::{
         pb::{self, PbStore, PrimaryBackup, script::PbCluster},
         present::{Groups, client_name},
         replacements::{STEP_INTERVAL, replace},
-        sim_cluster::{SimCluster, SimStore, append, get, put, reliable_plan},
+        sim_cluster::{SimCluster, SimStore, append, get, put},
         workload::WorkloadParams,
     },
 };
 use paxosrsm::message::Request;
 use protocol::{NodeId, Time};
 use shards::Shards;
-use simulator::{CheckResult, DurationRange, Fault, FaultPlan};
+use simulator::{CheckResult, DurationRange, Fault, FaultPlan, reliable_plan};
 
 use crate::{
     arguments::Arguments,

@@ -65,12 +65,6 @@ pub use layer::{GroupMachine, Layer, StoreLimits};
 #[cfg(feature = "full")]
 pub use stores::check_stores;
 
-/// Converts a string to `Bytes`.
-#[must_use]
-pub fn b(text: &str) -> bytes::Bytes {
-    text.to_owned().into()
-}
-
 /// Adds samples of all `variants` of a message to `golden`, and asserts that their encodings are
 /// canonical.
 ///

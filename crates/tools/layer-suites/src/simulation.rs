@@ -10,11 +10,9 @@
 //! crates of their layers.
 
 pub mod clients;
-pub mod code_probes;
 #[cfg(feature = "paxosrsm")]
 pub mod group;
 pub mod history;
-pub mod hosts;
 #[cfg(feature = "kvpaxos")]
 pub mod kv;
 #[cfg(feature = "lockmgr")]

@@ -45,13 +45,15 @@
 //!
 //! # Where to start reading
 //!
-//! [`World`] for the simulator and [`FaultPlan`] for its faults. [`World::present`] and
+//! [`World`] for the simulator and [`FaultPlan`] for its faults. A system can keep track of its nodes
+//! with [`Hosts`], and count the rare states that it reaches with [`CodeProbes`]. [`World::present`] and
 //! [`observation`] let the lab show a run. The other tools do not use the
 //! simulator: [`ScriptRunner`] for golden scripts, [`Golden`] for golden bytes, [`seeds()`] for
 //! seeds, [`Driver`] for a single core, and [`explore()`] for model checks. The [`Depth`] says how
 //! many seeds and states a test tries. With [`event!`], a test says what led to its failure, and with
 //! [`assert_same!`], where two states differ.
 
+mod code_probes;
 mod depth;
 mod difference;
 mod driver;
@@ -59,13 +61,16 @@ mod explore;
 mod fault_plan;
 mod golden;
 mod hardware;
+mod hosts;
 pub mod observation;
 mod runner;
 mod script_runner;
 mod seeds;
+mod special_plans;
 mod trace;
 mod world;
 
+pub use code_probes::CodeProbes;
 pub use depth::{Depth, depth, has_few_seeds, is_replay, is_shallow, is_soak, seed_range};
 pub use difference::{difference, text_difference};
 pub use driver::{Driver, SentCall};
@@ -75,14 +80,22 @@ pub use fault_plan::{
 };
 pub use golden::Golden;
 pub use hardware::{BusyTime, CpuCosts, Hardware};
+pub use hosts::{Hosts, Timers};
 pub use runner::{
     TestRun, assert_choice, binary_path, in_own_process, panic_message, panic_text,
     report_other_choice, report_skipped, run_test, scratch_dir,
 };
 pub use script_runner::{Loss, ScriptRunner, run_scripts};
 pub use seeds::seeds;
+pub use special_plans::{add_leader_churn, lossy_plan, power_cut_plan, reliable_plan};
 pub use trace::{begin_run, is_tracing, print_event, untraced};
 pub use world::{
     CheckResult, ClusterView, FaultStats, Io, Output, Payload, Record, Reply, SystemUnderTest,
     Violation, WATCHDOG_TIMEOUT, World, is_recording, try_seed,
 };
+
+/// Converts a string to `Bytes`.
+#[must_use]
+pub fn b(text: &str) -> bytes::Bytes {
+    text.to_owned().into()
+}

@@ -1,7 +1,7 @@
 //! Interleaves two interactive transactions to provoke isolation anomalies. Labels such as P4 and
 //! G2 are those of Martin Kleppmann's *Hermitage* test suite.
 
-use layer_suites::b;
+use simulator::b;
 use txn2pc::{AbortReason, Client, Error, MiniTransaction, Op, OpenTxn, Txn};
 
 use crate::end_to_end::start_cluster;

@@ -3,8 +3,8 @@
 
 use std::assert_matches;
 
-use layer_suites::b;
 use shardkv::task::Task;
+use simulator::b;
 use txn2pc::{
     AckAt, Command, Compare, Decision, MiniTransaction, Op, ShardId, StartTimestamp,
     commit::{Call, Coordinator, OnMissingVote, Resolver},

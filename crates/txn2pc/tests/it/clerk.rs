@@ -4,15 +4,13 @@
 
 use std::assert_matches;
 
-use layer_suites::{
-    b,
-    direct::clerk::{clerk, expect_send, first_map, replied, second_map},
-};
+use layer_suites::direct::clerk::{clerk, expect_send, first_map, replied, second_map};
 use paxosrsm::{Codec, RequestError, clerk::AttemptResult};
 use shardkv::{
     ClientId, ConfigNum, Gid, WrongGroup,
     clerk::{Attempt, RefusalReason, Step},
 };
+use simulator::b;
 use table::MAX_VALUE;
 use txn2pc::{
     Command, Op, Query, QueryResult, Response, ShardId, StartTimestamp, TxnId,

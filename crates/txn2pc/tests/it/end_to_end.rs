@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use layer_suites::{Layer, TestCluster, b};
+use layer_suites::{Layer, TestCluster};
+use simulator::b;
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
     AbortReason, AckAt, Client, Command, Compare, Error, GlobalTxnStatus, MiniTransaction, Op,

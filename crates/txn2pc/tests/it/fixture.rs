@@ -1,10 +1,10 @@
 //! Test helpers that build transactions and commands.
 
 use bytes::Bytes;
-use layer_suites::b;
 use paxosrsm::StateMachine;
 use shardkv::{ClientId, MigratorCommand, SeqNum, WriteRequest};
 use shardmaster::ExpiredClients;
+use simulator::b;
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Participant, Query, QueryResult, Response, ShardId,
     StartTimestamp, TxnId, Version, layer::Outcome,

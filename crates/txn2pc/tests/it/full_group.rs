@@ -1,6 +1,5 @@
 //! What the leader of a group admits when the memory is full. A key's first digit is its shard.
 
-use layer_suites::b;
 use paxosrsm::{
     Codec, RequestError, StateMachine,
     core::{Config, Replica},
@@ -11,7 +10,7 @@ use paxosrsm::{
 };
 use protocol::{DurableCore, Lsn, NodeId};
 use shardkv::{CloseRequest, SeqNum, WriteRequest, layer::ClosedRequests};
-use simulator::Driver;
+use simulator::{Driver, b};
 use txn2pc::{Command, Decision, Expiry, Op, Participant, ShardId};
 
 use crate::fixture::{Harness, body, exec_command, expire_below, id, prepare_command};

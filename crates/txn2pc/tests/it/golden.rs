@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use layer_suites::{add_messages, b, direct::pending_migrations};
+use layer_suites::{add_messages, direct::pending_migrations};
 use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{
     ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup,
     layer::{ClosedRequests, SessionItem},
     transfer::TransferCursor,
 };
-use simulator::Golden;
+use simulator::{Golden, b};
 use table::{Timestamp, Write};
 use txn2pc::{
     AbortReason, Command, Compare, Decision, EarlierRead, Expiry, MiniTransaction, OldestTxn, Op,

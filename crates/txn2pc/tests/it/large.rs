@@ -9,13 +9,14 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use layer_suites::{Layer, Parts, TestCluster, b};
+use layer_suites::{Layer, Parts, TestCluster};
 use paxosrsm::{StateMachine, consensus::MAX_COMMAND_BYTES};
 use protocol::codec;
 use shardkv::{
     CloseRequest, SeqNum,
     layer::{Attachment, ClosedRequests, MAX_OPEN_REQUESTS},
 };
+use simulator::b;
 use table::{MAX_VALUE, Timestamp};
 use txn2pc::{
     AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, ReadResult,

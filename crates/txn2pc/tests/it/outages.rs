@@ -5,7 +5,7 @@ use std::assert_matches;
 
 use futures_util::FutureExt;
 use layer_suites::{
-    Layer, TestCluster, b,
+    Layer, TestCluster,
     direct::{deliver, shards_of},
 };
 use paxosrsm::StateMachine;
@@ -14,6 +14,7 @@ use shardkv::{
     task::{Input, Task},
 };
 use shardmaster::{Change, Scheme};
+use simulator::b;
 use tokio::time::Instant;
 use txn2pc::{
     AckAt, Error, GlobalTxnStatus, Op, Query, QueryResult, ShardId, StartTimestamp, StuckTxn,

@@ -3,9 +3,10 @@
 use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
-use layer_suites::{Layer, SHARDS, TestCluster, b};
+use layer_suites::{Layer, SHARDS, TestCluster};
 use shardkv::{Gid, SeqNum};
 use shardmaster::{Change, Scheme, limits::MAX_SHARDS};
+use simulator::b;
 use table::MAX_VALUE;
 use txn2pc::{
     AbortReason, Client, Command, Compare, Decision, Error, MAX_PARTICIPANTS, MiniTransaction, Op,

@@ -1,7 +1,7 @@
 //! The limit of the bulky results, which a group keeps to answer retries.
 
-use layer_suites::b;
 use paxosrsm::StateMachine;
+use simulator::b;
 use txn2pc::{Limits, Op, OpResult, Participant, Response, layer::Outcome};
 
 use crate::fixture::{Harness, append, body, exec, exec_command, expire_below, id, value};

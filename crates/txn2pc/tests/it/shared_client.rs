@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
-use layer_suites::b;
+use simulator::b;
 use tokio::sync::Notify;
 use txn2pc::{Op, StartTimestamp, Version, internals::wall_clock};
 

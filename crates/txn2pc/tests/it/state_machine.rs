@@ -5,13 +5,13 @@
 use std::{assert_matches, collections::BTreeMap};
 
 use bytes::Bytes;
-use layer_suites::b;
 use paxosrsm::{
     StateMachine,
     memory::{Priority, Space},
 };
 use shardkv::{ConfigNum, Gid, WrongGroup};
 use shardmaster::Scheme;
+use simulator::b;
 use table::{MAX_KEY, MAX_VALUE};
 use txn2pc::{
     AbortReason, Command, Compare, Decision, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op,

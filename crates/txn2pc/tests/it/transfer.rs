@@ -3,16 +3,14 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
-use layer_suites::{
-    b,
-    direct::{FetchedChunk, Restarts},
-};
+use layer_suites::direct::{FetchedChunk, Restarts};
 use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
 use shardkv::{
     Gid, SeqNum,
     transfer::{TransferChunk, TransferCursor, TransferItem},
 };
+use simulator::b;
 use table::Write;
 use txn2pc::{
     Command, Decision, MiniTransaction, Op, Query, QueryResult, Response, ShardId, StartTimestamp,

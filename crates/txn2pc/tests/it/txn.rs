@@ -3,7 +3,7 @@
 use std::{assert_matches, collections::BTreeMap};
 
 use bytes::Bytes;
-use layer_suites::b;
+use simulator::b;
 use table::{MAX_VALUE, Timestamp, Write};
 use txn2pc::{
     AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult, Token, Version,

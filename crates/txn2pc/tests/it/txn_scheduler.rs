@@ -3,7 +3,6 @@
 use std::{fmt::Debug, time::Duration};
 
 use bytes::Bytes;
-use layer_suites::b;
 use paxosrsm::{
     Codec, RequestError,
     core::{Config, Replica},
@@ -12,7 +11,7 @@ use paxosrsm::{
     snapshot::Restored,
 };
 use protocol::{DurableCore, Lsn, NodeId};
-use simulator::Driver;
+use simulator::{Driver, b};
 use table::MAX_VALUE;
 use txn2pc::{
     Command, Decision, OldestTxn, Op, Participant, Query, QueryResult, ReadResult, Response,

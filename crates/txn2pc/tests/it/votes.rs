@@ -1,7 +1,7 @@
 //! The rules by which one shard votes and applies a decision.
 
-use layer_suites::b;
 use shardkv::SeqNum;
+use simulator::b;
 use table::Write;
 use txn2pc::{
     AbortReason, OpResult, ShardId, StartTimestamp, TxnId,

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use layer_suites::{Parts, TestCluster, b, check_stores};
+use layer_suites::{Parts, TestCluster, check_stores};
 use net::TcpNetwork;
 use paxosrsm::single_node::SingleNodeEngine;
 use protocol::NodeId;
+use simulator::b;
 
 use crate::consensus::multi_paxos;
 

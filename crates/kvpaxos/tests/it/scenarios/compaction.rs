@@ -6,10 +6,10 @@ use history_checker::Invocation;
 use layer_suites::simulation::{
     kv::{Params, script::KvCluster},
     scenarios::NO_LOSS,
-    sim_cluster::{append, count_tokens, lossy_plan, put, scenario},
+    sim_cluster::{append, count_tokens, put, scenario},
 };
 use protocol::{NodeId, Rng, codec};
-use simulator::Fault;
+use simulator::{Fault, lossy_plan};
 
 const NODES: [u16; 3] = [1, 2, 3];
 

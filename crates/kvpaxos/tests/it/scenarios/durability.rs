@@ -8,10 +8,10 @@ use layer_suites::simulation::{
         script::{KvCluster, kv_replicas},
     },
     scenarios::scenario_on,
-    sim_cluster::{append, count_tokens, get, put, reliable_plan, scenario},
+    sim_cluster::{append, count_tokens, get, put, scenario},
 };
 use protocol::{NodeId, Rng};
-use simulator::Fault;
+use simulator::{Fault, reliable_plan};
 
 #[test]
 fn data_survives_power_loss_of_all_replicas() {

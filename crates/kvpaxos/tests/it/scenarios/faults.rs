@@ -8,12 +8,10 @@ use layer_suites::simulation::{
         script::{KvCluster, kv_replicas},
     },
     scenarios::scenario_on,
-    sim_cluster::{
-        append, count_tokens, get, own_key_action, put, random_action, reliable_plan, scenario,
-    },
+    sim_cluster::{append, count_tokens, get, own_key_action, put, random_action, scenario},
 };
 use protocol::{NodeId, Rng};
-use simulator::{Fault, random_partition};
+use simulator::{Fault, random_partition, reliable_plan};
 
 #[test]
 fn minority_blocks_until_partition_heals() {

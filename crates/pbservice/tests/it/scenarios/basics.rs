@@ -11,14 +11,14 @@ use layer_suites::simulation::{
         script::{PbCluster, pb_pair, pb_servers},
     },
     scenarios::scenario_on,
-    sim_cluster::{append, get, put, random_action, reliable_plan, scenario},
+    sim_cluster::{append, get, put, random_action, scenario},
 };
 use pbservice::{
     ClientReply, Command, Get, OpenSession, Reply, Request, RequestError, Response, ServerRole,
     SessionId, Submit,
 };
 use protocol::{Rng, SeqNum};
-use simulator::DurationRange;
+use simulator::{DurationRange, reliable_plan};
 use viewservice::PING_INTERVAL;
 
 #[test]

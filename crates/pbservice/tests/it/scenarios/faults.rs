@@ -10,11 +10,11 @@ use layer_suites::simulation::{
         script::{PbCluster, pb_pair},
     },
     scenarios::{NO_LOSS, scenario_on},
-    sim_cluster::{append, count_tokens, get, put, random_action, reliable_plan, scenario},
+    sim_cluster::{append, count_tokens, get, put, random_action, scenario},
 };
 use pbservice::ServerRole;
 use protocol::{NodeId, Rng, Time};
-use simulator::{DurationRange, Fault, SLOWDOWN};
+use simulator::{DurationRange, Fault, SLOWDOWN, reliable_plan};
 use viewservice::PING_INTERVAL;
 
 #[test]

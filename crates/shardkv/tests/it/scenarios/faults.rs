@@ -13,10 +13,11 @@ use layer_suites::simulation::{
         Params,
         script::{KEYS, ShardedCluster, compacting_groups, keys, unjoined_groups},
     },
-    sim_cluster::{append, get, put, reliable_plan, scenario},
+    sim_cluster::{append, get, put, scenario},
 };
 use net::limits::LARGE_FRAME;
 use protocol::{NodeId, Rng, codec};
+use simulator::reliable_plan;
 
 #[test]
 fn replicas_that_missed_configurations_catch_up() {

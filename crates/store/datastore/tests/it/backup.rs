@@ -8,10 +8,11 @@ use datastore::{
         BackupCommand, BackupDriver, BackupFailed, BackupId, BackupReply, IMAGE_IDLE_TIMEOUT,
     },
 };
-use layer_suites::{b, direct::deliver_backup};
+use layer_suites::direct::deliver_backup;
 use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
 use protocol::Time;
 use shardkv::{Gid, ShardId};
+use simulator::b;
 use txn2pc::Op;
 
 use crate::fixture::{

@@ -15,7 +15,7 @@ use datastore::{
     watch::{ChangesQuery, WatchEnded},
 };
 use futures_util::future::try_join_all;
-use layer_suites::{Layer, Parts, TestCluster, b};
+use layer_suites::{Layer, Parts, TestCluster};
 use net::{MemoryNetwork, Network};
 use paxosrsm::{
     Codec, NodeAddrs, Server, StateMachine,
@@ -24,6 +24,7 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId};
 use shardkv::ShardId;
+use simulator::b;
 use table::MAX_PAGE_KEYS;
 use txn2pc::{MiniTransaction, Op};
 

@@ -5,7 +5,7 @@ use std::{assert_matches, time::Duration};
 use datastore::{
     Command, Expiry, Query, QueryResult, Store, Timestamp, internals::MAX_KEYS_PER_TICK,
 };
-use layer_suites::{b, direct::value};
+use layer_suites::direct::value;
 use paxosrsm::{
     Codec, StateMachine,
     message::Request,
@@ -13,6 +13,7 @@ use paxosrsm::{
 };
 use protocol::Time;
 use shardkv::ShardId;
+use simulator::b;
 use table::{KeyRange, Scan};
 use txn2pc::{
     EarlierRead, Op,

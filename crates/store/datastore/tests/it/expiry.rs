@@ -3,13 +3,14 @@
 use std::{assert_matches, time::Duration};
 
 use datastore::{Command, Expiry, Response, Store, Timestamp, internals::MAX_KEYS_PER_TICK};
-use layer_suites::{b, direct::value};
+use layer_suites::direct::value;
 use paxosrsm::{
     StateMachine,
     scheduler::{Action, Event, Pending},
 };
 use protocol::Time;
 use shardkv::{Gid, ShardId};
+use simulator::b;
 use table::Table;
 use txn2pc::{AbortReason, Op, OpResult, layer::Outcome};
 

@@ -4,7 +4,6 @@ use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use datastore::{Command, Response, Store, Timestamp, internals::StoreScheduler};
-use layer_suites::b;
 use paxosrsm::{
     ClientId, Codec, RequestError, SeqNum, StateMachine,
     core::{Config, Replica},
@@ -15,7 +14,7 @@ use paxosrsm::{
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use shardkv::{ConfigNum, MigratorCommand, ShardId, WriteRequest};
-use simulator::Driver;
+use simulator::{Driver, b};
 use txn2pc::{Decision, MiniTransaction, Op, StartTimestamp, TxnId, layer::Outcome};
 
 pub type Harness = layer_suites::direct::Harness<Store>;

@@ -12,10 +12,10 @@ use datastore::{
     },
     watch::{Changes, ChangesQuery},
 };
-use layer_suites::{add_messages, b};
+use layer_suites::add_messages;
 use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup, transfer::TransferCursor};
-use simulator::Golden;
+use simulator::{Golden, b};
 use txn2pc::Op;
 
 use crate::fixture::{

@@ -9,9 +9,9 @@ use datastore::{
     internals::{BackupCommand, BackupId},
     watch::{Changes, ChangesQuery},
 };
-use layer_suites::b;
 use paxosrsm::StateMachine;
 use shardkv::{Gid, ShardId, transfer::TransferCursor};
+use simulator::b;
 use txn2pc::Op;
 
 use crate::fixture::{Ending, Harness, decide, exec, prepare, put};

@@ -10,7 +10,6 @@ use datastore::{
     Store,
     internals::{BackupCommand, BackupId, Lower, StoreScheduler},
 };
-use layer_suites::b;
 use net::{Caller, Role};
 use paxosrsm::{
     Codec, LazySnapshot, SnapshotReader, StateMachine,
@@ -24,7 +23,7 @@ use paxosrsm::{
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use serde::{Deserialize, Serialize};
-use simulator::Driver;
+use simulator::{Driver, b};
 use txn2pc::{Command, Participant, Query, QueryResult, Response};
 
 use crate::fixture::{Harness, write};

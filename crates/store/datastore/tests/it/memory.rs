@@ -7,15 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use datastore::{Command, Expiry, Store};
-use layer_suites::{
-    b,
-    simulation::{
-        random_runs::{run, run_seeds},
-        shard::{
-            Params,
-            memory::{HEAP_FACTOR, UNREPORTED_BYTES_PER_SHARD},
-            params::random_plan,
-        },
+use layer_suites::simulation::{
+    random_runs::{run, run_seeds},
+    shard::{
+        Params,
+        memory::{HEAP_FACTOR, UNREPORTED_BYTES_PER_SHARD},
+        params::random_plan,
     },
 };
 use paxosrsm::{ClientId, Codec, SeqNum, StateMachine};
@@ -24,6 +21,7 @@ use shardkv::{
     layer::{ClosedRequests, RequestId},
 };
 use shardmaster::ExpiredClients;
+use simulator::b;
 use txn2pc::Op;
 
 use crate::fixture::{Ending, Harness, decide, exec, from_shardkv, id, prepare, restarted, write};

@@ -11,19 +11,16 @@ use datastore::{
     Command, Response, Store,
     internals::{BackupCommand, BackupDriver, BackupId, BackupReply, BackupRequest},
 };
-use layer_suites::{
-    b,
-    direct::{
-        deliver_backup,
-        txn_model::{Action, KEYS, Limits, World, group_of},
-    },
+use layer_suites::direct::{
+    deliver_backup,
+    txn_model::{Action, KEYS, Limits, World, group_of},
 };
 use paxosrsm::{
     StateMachine,
     state_machine::{encode, fingerprint},
 };
 use shardkv::Gid;
-use simulator::{Model, explore};
+use simulator::{Model, b, explore};
 use txn2pc::{AckAt, layer::ShardRequest};
 
 use crate::fixture::write;

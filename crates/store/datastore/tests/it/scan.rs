@@ -3,9 +3,9 @@
 use std::assert_matches;
 
 use datastore::{KeyRange, Page, Query, QueryResult, Scan, Store};
-use layer_suites::b;
 use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
 use shardkv::ShardId;
+use simulator::b;
 use txn2pc::{Op, internals::QUEUE_TIMEOUT};
 
 use crate::fixture::{Harness, Leader, commit, id, prepare, put};

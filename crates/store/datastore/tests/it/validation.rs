@@ -6,7 +6,6 @@ use datastore::{
     internals::{BackupCommand, BackupId, BackupQuery},
     watch::ChangesQuery,
 };
-use layer_suites::b;
 use net::{Caller, Denied, Role};
 use paxosrsm::{
     Codec,
@@ -18,6 +17,7 @@ use paxosrsm::{
 use protocol::NodeId;
 use shardkv::{ConfigNum, ShardId};
 use shardmaster::limits::MAX_SHARDS;
+use simulator::b;
 
 use crate::fixture::{Harness, Leader, commit, freeze, write};
 

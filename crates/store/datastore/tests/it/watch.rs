@@ -7,13 +7,13 @@ use datastore::watch::{
     Changes, ChangesQuery, MAX_EXAMINED_CHANGES, MAX_HELD_QUERIES, MAX_HELD_QUERY_BYTES, MAX_HOLD,
     Position, WatchEnded, WatchProgress, Watchers,
 };
-use layer_suites::b;
 use paxosrsm::{
     Codec,
     scheduler::{Action, Pending},
 };
 use protocol::{ClusterId, Time};
 use shardkv::ShardId;
+use simulator::b;
 use table::{KeyRange, Table, Version, Write};
 
 fn watched_table() -> Table {

@@ -3,7 +3,6 @@
 use anyhow::{Result, bail, ensure};
 use layer_suites::{
     Layer::Txn2pc,
-    b,
     simulation::{
         present::{Groups, client_name},
         shard::{
@@ -16,7 +15,7 @@ use layer_suites::{
 use protocol::Gid;
 use shardkv::ShardId;
 use shardmaster::{Change, Scheme};
-use simulator::{CheckResult, Fault};
+use simulator::{CheckResult, Fault, b};
 use txn2pc::{
     AckAt, Compare, MiniTransaction, Op,
     layer::{Outcome, TxnStatus},

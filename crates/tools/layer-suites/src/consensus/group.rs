@@ -8,7 +8,7 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use paxosrsm::consensus::{Role, Slot, Status};
 use protocol::{NodeId, Rng, Time};
-use simulator::{Fault, FaultPlan};
+use simulator::{Fault, FaultPlan, reliable_plan};
 
 use super::{
     MAX_TRAILING_ENTRIES,
@@ -17,7 +17,7 @@ use super::{
     rules::{self, Failure},
     simulation::{ClientRequest, Simulation, Start},
 };
-use crate::simulation::{group::GroupParams, sim_cluster::reliable_plan};
+use crate::simulation::group::GroupParams;
 
 /// The time in which a connected majority must agree on a leader.
 pub(super) const ELECTION_LIMIT: Duration = Duration::from_secs(10);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use paxosrsm::consensus::{MAX_COMMAND_BYTES, Role};
 use protocol::{NodeId, Time};
-use simulator::{DurationRange, Fault, FaultPlan};
+use simulator::{DurationRange, Fault, FaultPlan, add_leader_churn};
 
 use super::{
     MAX_TRAILING_ENTRIES,
@@ -19,7 +19,7 @@ use super::{
     observer::observe,
     rules::{self, Failure},
 };
-use crate::simulation::random_runs::{add_leader_churn, with_drift};
+use crate::simulation::random_runs::with_drift;
 
 /// Long enough for a few syncs and round trips, and too short for a timeout.
 const MOMENT: Duration = Duration::from_millis(5);

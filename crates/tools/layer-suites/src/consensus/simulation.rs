@@ -14,7 +14,8 @@ use paxosrsm::{
 };
 use protocol::{Action, Core, NodeId, Time};
 use simulator::{
-    CheckResult, ClusterView, Fault, FaultPlan, Io, Payload, Record, SystemUnderTest, World,
+    CheckResult, ClusterView, CodeProbes, Fault, FaultPlan, Hosts, Io, Payload, Record,
+    SystemUnderTest, World,
 };
 
 use super::{
@@ -22,11 +23,7 @@ use super::{
     rules::Failure,
     watched::{Watched, WatchedEngine},
 };
-use crate::simulation::{
-    code_probes::CodeProbes,
-    group::{GroupParams, ReplicaGroup, consensus::Protocol},
-    hosts::Hosts,
-};
+use crate::simulation::group::{GroupParams, ReplicaGroup, consensus::Protocol};
 
 /// Starts a group of the core under test. The test itself injects the faults of the plan.
 pub(super) type Start<'a> = &'a dyn Fn(GroupParams, FaultPlan) -> Box<dyn Simulation>;

@@ -13,7 +13,7 @@ use paxosrsm::{
 use serde::Serialize;
 use shardkv::{ClientId, MigratorCommand, SeqNum, task::Task};
 use shardmaster::ExpiredClients;
-use simulator::{Model, event};
+use simulator::{Model, b, event};
 use txn2pc::{
     AckAt, Command, Compare, GlobalTxnStatus, MiniTransaction, Op, Query, QueryResult, Response,
     ShardId, StartTimestamp, TxnId,
@@ -22,7 +22,7 @@ use txn2pc::{
 };
 
 use super::{Harness, deliver, describe_request, describe_result, shards_of, value};
-use crate::{GroupMachine, b};
+use crate::GroupMachine;
 
 const ID: TxnId = id(1, 1);
 /// One key in each group. A group's index is the number of its only shard.

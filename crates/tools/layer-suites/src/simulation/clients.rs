@@ -6,12 +6,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use history_checker::Invocation;
 use protocol::{Core, NodeId, Rng, Time};
-use simulator::{DurationRange, FaultPlan, Io};
+use simulator::{CodeProbes, DurationRange, FaultPlan, Hosts, Io, Timers};
 
 use crate::simulation::{
-    code_probes::CodeProbes,
     history::OperationResult,
-    hosts::{Hosts, Timers},
     workload::{Workload, WorkloadParams},
 };
 

@@ -15,13 +15,9 @@ use paxosrsm::{
     snapshot::{Job, JobResult, Restored},
 };
 use protocol::{Action, NodeId, Rng};
-use simulator::{CheckResult, ClusterView, Io, Payload, Record};
+use simulator::{CheckResult, ClusterView, CodeProbes, Hosts, Io, Payload, Record, Timers};
 
 use crate::saved_state::SavedState;
-use crate::simulation::{
-    code_probes::CodeProbes,
-    hosts::{Hosts, Timers},
-};
 use consensus::{CoreOf, Protocol};
 use invariants::ReplicaChecker;
 use snapshots::{QueueId, SimSnapshots};

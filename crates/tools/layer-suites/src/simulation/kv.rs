@@ -20,23 +20,23 @@ use paxosrsm::{
 };
 use protocol::{Action, Core, NodeId, Rng, Time};
 use simulator::{
-    CheckResult, ClusterView, FaultPlan, Io, Record, Reply, SystemUnderTest, World,
-    observation::Presenter,
+    CheckResult, ClusterView, CodeProbes, FaultPlan, Hosts, Io, Record, Reply, SystemUnderTest,
+    World, observation::Presenter,
 };
 
-use crate::saved_state::SavedState;
-use crate::simulation::{
-    clients::Clients,
-    code_probes::CodeProbes,
-    group::{
-        GroupParams, ReplicaGroup,
-        consensus::{CheckedPaxos, Protocol},
+use crate::{
+    saved_state::SavedState,
+    simulation::{
+        clients::Clients,
+        group::{
+            GroupParams, ReplicaGroup,
+            consensus::{CheckedPaxos, Protocol},
+        },
+        history::{assert_appended_once, assert_linearizable},
+        present::Groups,
+        sim_cluster::{SimStore, StoreParams},
+        workload::{Workload, WorkloadParams},
     },
-    history::{assert_appended_once, assert_linearizable},
-    hosts::Hosts,
-    present::Groups,
-    sim_cluster::{SimStore, StoreParams},
-    workload::{Workload, WorkloadParams},
 };
 
 /// A replica on the consensus core `C`.

@@ -25,16 +25,14 @@ use paxosrsm::{
 };
 use protocol::{Action, NodeId, Time};
 use simulator::{
-    CheckResult, ClusterView, FaultPlan, Io, Record, Reply, SystemUnderTest, World,
-    observation::Presenter,
+    CheckResult, ClusterView, CodeProbes, FaultPlan, Hosts, Io, Record, Reply, SystemUnderTest,
+    World, observation::Presenter,
 };
 
 use crate::simulation::{
     clients::{Clerk, Clients, RpcResult, Step},
-    code_probes::CodeProbes,
     group::{GroupParams, ReplicaGroup, consensus::CheckedPaxos},
     history::OperationResult,
-    hosts::Hosts,
     present::Groups,
     sim_cluster::{SimStore, StoreParams},
     workload::{Workload, WorkloadParams},

@@ -14,8 +14,8 @@ use std::time::Duration;
 use pbservice::{Replica, Reply, Request, ServerRole};
 use protocol::{Action, NodeId, Time};
 use simulator::{
-    CheckResult, ClusterView, FaultPlan, Io, Record as LogEntry, SystemUnderTest, World,
-    observation::Presenter,
+    CheckResult, ClusterView, CodeProbes, FaultPlan, Hosts, Io, Record as LogEntry,
+    SystemUnderTest, World, observation::Presenter,
 };
 use viewservice::{RequestError, SERVICE_NODE, ViewService};
 
@@ -27,9 +27,7 @@ pub use present::PrimaryBackup;
 
 use crate::simulation::{
     clients::Clients,
-    code_probes::CodeProbes,
     history::{assert_appended_once, assert_linearizable},
-    hosts::Hosts,
     sim_cluster::{SimStore, StoreParams},
     workload::Workload,
 };

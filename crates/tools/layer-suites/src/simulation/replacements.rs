@@ -15,10 +15,9 @@ use paxosrsm::{
     message::Request,
 };
 use protocol::{NodeId, Rng, Time};
-use simulator::{ClusterView, DurationRange, FaultPlan};
+use simulator::{ClusterView, CodeProbes, DurationRange, FaultPlan};
 
 use crate::simulation::{
-    code_probes::CodeProbes,
     history::count_acknowledged,
     kv,
     sim_cluster::{SimCluster, SimStore, StoreParams},

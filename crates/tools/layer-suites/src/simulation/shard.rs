@@ -46,14 +46,12 @@ use paxosrsm::{
 use protocol::{Action, Gid, NodeId, Rng, Time};
 use shardmaster::ShardMaster;
 use simulator::{
-    CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, Record, SystemUnderTest, World,
-    observation::Presenter,
+    CheckResult, ClusterView, CodeProbes, Fault, FaultPlan, Hosts, LinkProfile, Record,
+    SystemUnderTest, Timers, World, observation::Presenter,
 };
 
 use crate::simulation::{
-    code_probes::CodeProbes,
     group::{ReplicaGroup, consensus::CheckedPaxos},
-    hosts::{Hosts, Timers},
     present::Groups,
     sim_cluster::{SimStore, StoreParams},
     workload::Workload,

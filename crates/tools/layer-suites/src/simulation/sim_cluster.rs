@@ -4,11 +4,9 @@ use std::time::Duration;
 
 use history_checker::{Completion, Invocation, Operation, ReturnValue};
 use protocol::{Core, NodeId, Rng, Time};
-use simulator::{Fault, FaultPlan, Io, SystemUnderTest, World, observation::Presenter};
+use simulator::{CodeProbes, Fault, FaultPlan, Io, SystemUnderTest, World, observation::Presenter};
 
-use crate::simulation::{
-    clients::Clients, code_probes::CodeProbes, history::count_acknowledged, workload::Workload,
-};
+use crate::simulation::{clients::Clients, history::count_acknowledged, workload::Workload};
 
 /// How long a store may take to become idle after the faults have ended.
 const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -254,18 +252,6 @@ impl<S: SimStore> SimCluster<S> {
 /// This wrapper is not generic, so `simulator::seeds` is compiled only once for all scripts.
 pub fn scenario(count: u64, script: fn(u64)) {
     simulator::seeds(count, script);
-}
-
-/// Returns a fault-free plan that outlasts any script.
-pub fn reliable_plan(seed: u64) -> FaultPlan {
-    FaultPlan::fault_free(seed, Duration::from_secs(3600))
-}
-
-/// Returns a plan whose only fault is the loss of `loss` per mille of the messages between nodes.
-pub fn lossy_plan(seed: u64, loss: u64) -> FaultPlan {
-    let mut plan = reliable_plan(seed);
-    plan.profile.loss = loss;
-    plan
 }
 
 pub fn get(key: &str) -> Invocation {

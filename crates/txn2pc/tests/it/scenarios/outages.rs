@@ -5,7 +5,7 @@
 use std::{assert_matches, time::Duration};
 
 use layer_suites::{
-    Layer, b,
+    Layer,
     simulation::{
         scenarios::NO_LOSS,
         shard::{Params, script::ShardedCluster},
@@ -13,6 +13,7 @@ use layer_suites::{
     },
 };
 use shardkv::{ClientId, SeqNum};
+use simulator::b;
 use txn2pc::{Error, GlobalTxnStatus, Limits, Op, ShardId, TxnHandle, TxnId, layer::Outcome};
 
 use super::{basics::expected_values, faults::poll_until};

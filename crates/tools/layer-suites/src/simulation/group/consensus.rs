@@ -6,10 +6,9 @@ use paxos::core::{
 };
 use paxosrsm::{ConsensusEngine, MultiPaxos, Slot};
 use protocol::{Core, NodeId};
-use simulator::{CheckResult, Payload, Record};
+use simulator::{CheckResult, CodeProbes, Payload, Record};
 
 use super::GroupParams;
-use crate::simulation::code_probes::CodeProbes;
 
 /// The consensus core of the engine `E`.
 pub type CoreOf<E> = <E as ConsensusEngine>::Consensus;

@@ -15,10 +15,9 @@ use paxosrsm::{
     snapshot::ChunkRequest,
 };
 use protocol::NodeId;
-use simulator::CheckResult;
+use simulator::{CheckResult, CodeProbes};
 
 use super::{GroupParams, snapshots::SimSnapshots};
-use crate::simulation::code_probes::CodeProbes;
 
 /// A replica may apply this many times the bytes at which a snapshot is due, before the check fails.
 const SNAPSHOT_TOLERANCE: u64 = 2;

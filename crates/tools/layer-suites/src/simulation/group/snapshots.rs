@@ -12,9 +12,9 @@ use paxosrsm::{
     snapshot::{Job, JobResult, Restored},
 };
 use protocol::{NodeId, Rng};
+use simulator::CodeProbes;
 
 use super::{GroupParams, memory_worker::MemoryWorker};
-use crate::simulation::code_probes::CodeProbes;
 
 /// One of the two job queues of a node's incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,12 +12,12 @@ use paxosrsm::{
     message::{Consistency, LocalResult, Reply, Request},
 };
 use protocol::{NodeId, Rng};
+use simulator::CodeProbes;
 use table::Version;
 
 use super::Node;
 use crate::simulation::{
     clients::{Clerk, RpcResult, Step},
-    code_probes::CodeProbes,
     history::OperationResult,
 };
 

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use protocol::Rng;
-use simulator::FaultPlan;
+use simulator::{FaultPlan, add_leader_churn};
 
 use super::Params;
 use crate::simulation::{
-    random_runs::{RunSummary, add_leader_churn, run},
+    random_runs::{RunSummary, run},
     sim_cluster::StoreParams,
     workload::WorkloadParams,
 };

@@ -5,13 +5,10 @@ use std::time::Duration;
 use kvpaxos::Store;
 use paxosrsm::{ConsensusEngine, MultiPaxos, sessions::Sessions};
 use protocol::NodeId;
-use simulator::Fault;
+use simulator::{Fault, lossy_plan};
 
 use super::{KvStore, Params};
-use crate::simulation::{
-    scenarios::Setup,
-    sim_cluster::{SimCluster, lossy_plan},
-};
+use crate::simulation::{scenarios::Setup, sim_cluster::SimCluster};
 
 pub type KvCluster<E = MultiPaxos> = SimCluster<KvStore<E>>;
 

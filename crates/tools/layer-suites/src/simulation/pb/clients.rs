@@ -4,12 +4,12 @@ use history_checker::{Completion, Invocation, ReturnValue};
 use pbservice::{
     Attempt, AttemptResult, Command, NextStep, Reply, Request, RequestError, Response, Target,
 };
+use simulator::CodeProbes;
 use viewservice::SERVICE_NODE;
 
 use super::Node;
 use crate::simulation::{
     clients::{Clerk, RpcResult, Step},
-    code_probes::CodeProbes,
     history::OperationResult,
 };
 

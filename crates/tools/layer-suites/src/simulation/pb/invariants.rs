@@ -21,11 +21,11 @@ use pbservice::{
     StreamItem,
 };
 use protocol::{NodeId, SeqNum, Time};
-use simulator::{CheckResult, ClusterView};
+use simulator::{CheckResult, ClusterView, CodeProbes};
 use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, ViewState};
 
 use super::{disks::ShadowDisks, node::Node};
-use crate::simulation::{clients::PendingRequest, code_probes::CodeProbes};
+use crate::simulation::clients::PendingRequest;
 use streams::Streams;
 
 /// A server's state at the latest check.

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use pbservice::{Replica, ServerRole};
 use protocol::NodeId;
-use simulator::{Fault, FaultPlan};
+use simulator::{Fault, FaultPlan, reliable_plan};
 use viewservice::{SERVICE_NODE, ViewState};
 
 use super::{Node, Params, PbStore};
-use crate::simulation::{scenarios::Setup, sim_cluster::reliable_plan};
+use crate::simulation::scenarios::Setup;
 
 pub type PbCluster = crate::simulation::sim_cluster::SimCluster<PbStore>;
 

@@ -6,10 +6,9 @@ use bytes::Bytes;
 use paxosrsm::{clerk::AttemptResult, message::ClientRequest};
 use protocol::NodeId;
 use shardkv::server::ReplicaContext;
-use simulator::{CheckResult, ClusterView, World};
+use simulator::{CheckResult, ClusterView, CodeProbes, World};
 
 use super::{Io, Node, ShardedStore};
-use crate::simulation::code_probes::CodeProbes;
 
 /// The clients, background tasks and invariants of one layer. Their state is a field of the store.
 #[allow(unused_variables, reason = "the defaults do nothing")]

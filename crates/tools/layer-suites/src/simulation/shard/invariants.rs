@@ -27,17 +27,14 @@ use paxosrsm::Slot;
 use protocol::Gid;
 use shardkv::{ConfigNum, ShardId, layer::Phase};
 use shardmaster::ShardMap;
-use simulator::{CheckResult, ClusterView, World};
+use simulator::{CheckResult, ClusterView, CodeProbes, World};
 use table::Version;
 
 use super::{
     Node, ShardedStore,
     node::{AnyGroup, AnyShard, Former, Frozen, Installed, Machine, Transfers},
 };
-use crate::simulation::{
-    code_probes::CodeProbes,
-    history::{assert_appended_once, assert_linearizable},
-};
+use crate::simulation::history::{assert_appended_once, assert_linearizable};
 
 /// The shards of a group after it has applied its log up to `upto`.
 #[derive(Clone, Debug, Default)]

@@ -12,7 +12,7 @@ use shardmaster::{
     Change, Command, ConfigNum, Overview, Query, QueryResult, Response, Scheme, ShardId, ShardMap,
     ShardMaster,
 };
-use simulator::Fault;
+use simulator::{Fault, lossy_plan, reliable_plan};
 
 use super::{
     Params, ShardedStore,
@@ -23,7 +23,7 @@ use crate::{
     Layer,
     simulation::{
         scenarios::Setup,
-        sim_cluster::{SimCluster, get, lossy_plan, put, reliable_plan},
+        sim_cluster::{SimCluster, get, put},
     },
 };
 

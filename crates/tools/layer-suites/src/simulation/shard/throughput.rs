@@ -14,11 +14,11 @@ pub use process_cluster::TxnMix;
 use process_cluster::{Latencies, TxnKeys};
 use protocol::NodeId;
 use serde_json::Value;
-use simulator::{BusyTime, CpuCosts, Hardware};
+use simulator::{BusyTime, CpuCosts, Hardware, reliable_plan};
 use txn2pc::{MiniTransaction, Op, TxnId};
 
 use super::{Io, Params, ShardedStore, clients::NO_TIMEOUT, node::gid_of, script::ShardedCluster};
-use crate::{Layer, simulation::sim_cluster::reliable_plan};
+use crate::Layer;
 
 /// The CPU time of a node's work, measured with a release build on an AMD EPYC.
 ///

@@ -19,7 +19,7 @@ use history_checker::{Serializability, StepKind, TxnStep, check_serializable};
 use paxosrsm::{Slot, clerk::AttemptResult, message::ClientRequest};
 use protocol::{Gid, NodeId};
 use shardkv::{ClientId, SeqNum, server::ReplicaContext};
-use simulator::{CheckResult, ClusterView, World};
+use simulator::{CheckResult, ClusterView, CodeProbes, World};
 use table::Version;
 use tokio::sync::mpsc;
 use txn2pc::{
@@ -32,7 +32,7 @@ use super::{
     invariants::final_value,
     node::{Machine, gid_of},
 };
-use crate::simulation::{code_probes::CodeProbes, history::count_acknowledged};
+use crate::simulation::history::count_acknowledged;
 use workload::Caller;
 
 /// The number of notifications that wait for a recovery manager. Further ones are dropped.

@@ -13,11 +13,11 @@ use pbservice::{
     internals::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
 };
 use protocol::{NodeId, SeqNum};
-use simulator::{CheckResult, ClusterView};
+use simulator::{CheckResult, ClusterView, CodeProbes};
 use viewservice::{ViewNum, ViewRole};
 
 use super::is_last_chunk;
-use crate::simulation::{code_probes::CodeProbes, pb::node::Node};
+use crate::simulation::pb::node::Node;
 
 /// A queue may exceed its limit by as much as one event adds.
 const SLACK_ITEMS: u64 = 4;

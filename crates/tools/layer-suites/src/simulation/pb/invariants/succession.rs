@@ -3,11 +3,11 @@
 //! An incarnation numbers one run of a server process. It supersedes the node's earlier runs.
 
 use protocol::Lsn;
-use simulator::{CheckResult, ClusterView};
+use simulator::{CheckResult, ClusterView, CodeProbes};
 use viewservice::{Incarnation, MemberAddr, ViewNum, ViewState};
 
 use super::{Node, PbChecker};
-use crate::simulation::{code_probes::CodeProbes, pb::node::Record};
+use crate::simulation::pb::node::Record;
 
 impl PbChecker {
     /// Checks that a view that the service announces is durable and unique.

@@ -1,4 +1,4 @@
-//! Timers of a simulated store, and the state of its hosts: running, down or paused.
+//! Timers of a system under test, and the state of its hosts: running, down or paused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,14 +6,14 @@ use std::{
 };
 
 use protocol::{Core, NodeId, Time};
-use simulator::{Fault, FaultPlan, Io};
 
-use crate::simulation::code_probes::CodeProbes;
+use crate::{CodeProbes, Fault, FaultPlan, Io};
 
 /// Future events, by the tokens of their timers.
 #[derive(Debug)]
 pub struct Timers<E> {
     last_token: u64,
+    /// The scheduled events. The system removes an event when its timer fires.
     pub pending: BTreeMap<u64, E>,
 }
 
@@ -23,6 +23,7 @@ impl<E> Timers<E> {
         Self { last_token: u64::from(namespace) << 40, pending: BTreeMap::new() }
     }
 
+    /// Sets a timer that fires after `delay`, and keeps `event` under its token.
     pub fn schedule<C: Core>(&mut self, io: &mut Io<C>, delay: Duration, event: E) {
         self.last_token += 1;
         self.pending.insert(self.last_token, event);
@@ -30,11 +31,12 @@ impl<E> Timers<E> {
     }
 }
 
-/// Mirrors the fault state of the nodes, which the simulator does not expose.
+/// Mirrors the fault state of the nodes, which a [`World`](crate::World) does not show to its system.
 #[derive(Debug)]
 pub struct Hosts {
     /// How often each node has started.
     pub incarnations: BTreeMap<NodeId, u64>,
+    /// The nodes that have crashed and not restarted. The system adds a node when it crashes.
     pub down: BTreeSet<NodeId>,
     /// Each fault with its time.
     pub faults: Vec<(Time, Fault)>,
@@ -42,6 +44,7 @@ pub struct Hosts {
 }
 
 impl Hosts {
+    /// Creates the state before any node of a run with `plan` has started.
     pub fn new(plan: &FaultPlan) -> Self {
         Self {
             incarnations: BTreeMap::new(),
@@ -51,6 +54,7 @@ impl Hosts {
         }
     }
 
+    /// Notes that `node` has started or restarted.
     pub fn on_start(&mut self, node: NodeId, probes: &mut CodeProbes) {
         *self.incarnations.entry(node).or_default() += 1;
         if self.down.len() == self.incarnations.len() {
@@ -69,6 +73,7 @@ impl Hosts {
         if until > now { Some(until.since(now)) } else { None }
     }
 
+    /// Returns whether a [`Fault::SlowDisk`] applies to `node` at the time `now`.
     pub fn has_slow_disk(&self, node: NodeId, now: Time) -> bool {
         self.faults.iter().any(|(at, fault)| {
             matches!(fault, Fault::SlowDisk(slow, length)
