@@ -57,9 +57,10 @@ const BASE: [&str; 3] = ["protocol", "net", "table"];
 const STORE: [&str; 4] = ["datastore", "cluster", "gateway", "synod"];
 
 /// The crates in `crates/tools`.
-const TOOLS: [&str; 8] = [
+const TOOLS: [&str; 9] = [
     "simulator",
     "history-checker",
+    "group-simulation",
     "layer-suites",
     "process-cluster",
     "lab",

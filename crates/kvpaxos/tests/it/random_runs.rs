@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use group_simulation::{GroupParams, with_drift};
 use layer_suites::simulation::{
     kv::{
         Params,
         random_run::{run_kv, setup},
     },
-    random_runs::{run, run_seeds, with_drift},
+    random_runs::{run, run_seeds},
     replacements,
     sim_cluster::{StoreParams, scenario},
-    slow_hardware::{self, group_params, workload},
+    slow_hardware::{self, workload},
 };
 use simulator::{FaultPlan, power_cut_plan};
 
@@ -69,7 +70,7 @@ fn kv_with_leader_leases_survives_faults() {
 fn kv_makes_progress_on_slow_hardware() {
     scenario(30, |seed| {
         let replicas = if seed.is_multiple_of(5) { 5 } else { 3 };
-        let group = group_params(seed, replicas);
+        let group = GroupParams::for_slow_hardware(seed, replicas);
         let workload = workload(seed);
         let params = Params { group, workload, ..Params::new(replicas) };
         let plan = FaultPlan::random(seed, &params.nodes(), Duration::from_secs(2));

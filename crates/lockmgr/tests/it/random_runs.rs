@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use group_simulation::GroupParams;
 use layer_suites::simulation::{
-    group::GroupParams, locks::Params, random_runs, sim_cluster::StoreParams,
-    workload::WorkloadParams,
+    locks::Params, random_runs, sim_cluster::StoreParams, workload::WorkloadParams,
 };
 use protocol::Rng;
 use simulator::FaultPlan;

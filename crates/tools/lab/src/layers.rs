@@ -5,11 +5,11 @@ mod shards;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use group_simulation::GroupParams;
 use history_checker::{Invocation, Linearizability};
 use layer_suites::{
     Layer::{Shardkv, Txn2pc},
     simulation::{
-        group::GroupParams,
         kv::{self, KvStore, present::proposal, script::KvCluster},
         locks::{self, LockService},
         pb::{self, PbStore, PrimaryBackup, script::PbCluster},

@@ -46,8 +46,6 @@ mod consensus;
 pub mod direct;
 #[cfg(feature = "shardkv")]
 mod layer;
-#[cfg(feature = "paxosrsm")]
-mod saved_state;
 #[allow(missing_docs, reason = "equipment of Synod's own tests")]
 pub mod simulation;
 #[cfg(feature = "full")]

@@ -10,8 +10,6 @@
 //! crates of their layers.
 
 pub mod clients;
-#[cfg(feature = "paxosrsm")]
-pub mod group;
 pub mod history;
 #[cfg(feature = "kvpaxos")]
 pub mod kv;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use group_simulation::{GroupParams, with_drift};
 use layer_suites::{
     Layer,
     simulation::{
-        random_runs::{run, run_seeds, with_drift},
+        random_runs::{run, run_seeds},
         replacements,
         shard::{
             Params,
@@ -13,7 +14,7 @@ use layer_suites::{
             random_run::{run_outage, run_transactions},
         },
         sim_cluster::scenario,
-        slow_hardware::{self, group_params, workload},
+        slow_hardware::{self, workload},
     },
 };
 
@@ -105,7 +106,7 @@ fn transactions_with_leader_leases_survive_faults() {
 fn shards_and_transactions_make_progress_on_slow_hardware() {
     scenario(10, |seed| {
         let params = Params {
-            group: group_params(seed, 3),
+            group: GroupParams::for_slow_hardware(seed, 3),
             workload: workload(seed),
             change_interval: Some(Duration::from_secs(4)),
             txn_clients: 2,

@@ -6,8 +6,8 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use group_simulation::consensus::Protocol;
 use layer_suites::simulation::{
-    group::consensus::Protocol,
     kv::{self, KvStore},
     random_runs,
     sim_cluster::StoreParams,

@@ -6,6 +6,7 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
+use group_simulation::GroupParams;
 use paxosrsm::consensus::{Role, Slot, Status};
 use protocol::{NodeId, Rng, Time};
 use simulator::{Fault, FaultPlan, reliable_plan};
@@ -17,7 +18,6 @@ use super::{
     rules::{self, Failure},
     simulation::{ClientRequest, Simulation, Start},
 };
-use crate::simulation::group::GroupParams;
 
 /// The time in which a connected majority must agree on a leader.
 pub(super) const ELECTION_LIMIT: Duration = Duration::from_secs(10);

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use group_simulation::with_drift;
 use paxosrsm::consensus::{MAX_COMMAND_BYTES, Role};
 use protocol::{NodeId, Time};
 use simulator::{DurationRange, Fault, FaultPlan, add_leader_churn};
@@ -19,7 +20,6 @@ use super::{
     observer::observe,
     rules::{self, Failure},
 };
-use crate::simulation::random_runs::with_drift;
 
 /// Long enough for a few syncs and round trips, and too short for a timeout.
 const MOMENT: Duration = Duration::from_millis(5);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use group_simulation::{GroupParams, ReplicaGroup, consensus::Protocol};
 use paxosrsm::{
     Codec, ConsensusEngine, LazySnapshot, RequestError, Slot, SnapshotReader, StateMachine,
     core::Replica,
@@ -23,7 +24,6 @@ use super::{
     rules::Failure,
     watched::{Watched, WatchedEngine},
 };
-use crate::simulation::group::{GroupParams, ReplicaGroup, consensus::Protocol};
 
 /// Starts a group of the core under test. The test itself injects the faults of the plan.
 pub(super) type Start<'a> = &'a dyn Fn(GroupParams, FaultPlan) -> Box<dyn Simulation>;

@@ -1,12 +1,13 @@
 //! A migration whose chunks, freeze and concurrent writes come in a random order.
 
 use bytes::Bytes;
+use group_simulation::SavedState;
 use protocol::Rng;
 use shardkv::{Command, ConfigNum, Gid, MigratorCommand, Response, ShardId};
 use simulator::event;
 
 use super::{FetchedChunk, Harness, pending_migrations};
-use crate::{GroupMachine, saved_state::SavedState};
+use crate::GroupMachine;
 
 /// Whether the groups restart during a [`random_migration`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,10 @@ pub mod script;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use group_simulation::{
+    GroupParams, ReplicaGroup, SavedState,
+    consensus::{CheckedPaxos, Protocol},
+};
 use kvpaxos::{Command, Store};
 use paxos::core::Paxos;
 use paxosrsm::{
@@ -24,19 +28,12 @@ use simulator::{
     World, observation::Presenter,
 };
 
-use crate::{
-    saved_state::SavedState,
-    simulation::{
-        clients::Clients,
-        group::{
-            GroupParams, ReplicaGroup,
-            consensus::{CheckedPaxos, Protocol},
-        },
-        history::{assert_appended_once, assert_linearizable},
-        present::Groups,
-        sim_cluster::{SimStore, StoreParams},
-        workload::{Workload, WorkloadParams},
-    },
+use crate::simulation::{
+    clients::Clients,
+    history::{assert_appended_once, assert_linearizable},
+    present::Groups,
+    sim_cluster::{SimStore, StoreParams},
+    workload::{Workload, WorkloadParams},
 };
 
 /// A replica on the consensus core `C`.

@@ -10,6 +10,7 @@ mod present;
 
 use std::time::Duration;
 
+use group_simulation::{GroupParams, ReplicaGroup, consensus::CheckedPaxos};
 use history_checker::{Completion, Invocation, ReturnValue};
 use lockmgr::{
     Acquire, Command, LockMode, LockRequestId, LockSpec, LockStateMachine, Locker, LockerOptions,
@@ -31,7 +32,6 @@ use simulator::{
 
 use crate::simulation::{
     clients::{Clerk, Clients, RpcResult, Step},
-    group::{GroupParams, ReplicaGroup, consensus::CheckedPaxos},
     history::OperationResult,
     present::Groups,
     sim_cluster::{SimStore, StoreParams},

@@ -3,7 +3,7 @@
 use std::panic::{self, AssertUnwindSafe};
 
 use protocol::Time;
-use simulator::{CodeProbes, Fault, FaultPlan};
+use simulator::{CodeProbes, FaultPlan};
 
 use crate::simulation::sim_cluster::{SimCluster, SimStore, StoreParams};
 
@@ -104,15 +104,4 @@ pub fn run_seeds(
         assert!(!simulator::is_soak() || runs_reaching(label, 1) > 0, "never reached: {label}");
     }
     runs
-}
-
-/// Replaces slow nodes with clocks that drift as much as leases tolerate.
-#[cfg(feature = "paxosrsm")]
-pub fn with_drift(mut plan: FaultPlan) -> FaultPlan {
-    for (_, fault) in &mut plan.faults {
-        if let Fault::Slow { node, .. } = *fault {
-            *fault = Fault::Drift { node, millis: 10 * paxos::core::MAX_CLOCK_DRIFT_PERCENT };
-        }
-    }
-    plan
 }

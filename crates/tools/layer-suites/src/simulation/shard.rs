@@ -35,6 +35,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use group_simulation::{ReplicaGroup, consensus::CheckedPaxos};
 use paxos::core::Paxos;
 use paxosrsm::{
     MultiPaxos,
@@ -51,7 +52,6 @@ use simulator::{
 };
 
 use crate::simulation::{
-    group::{ReplicaGroup, consensus::CheckedPaxos},
     present::Groups,
     sim_cluster::{SimStore, StoreParams},
     workload::Workload,

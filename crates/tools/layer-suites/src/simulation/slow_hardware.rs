@@ -8,8 +8,6 @@ use std::time::Duration;
 use protocol::Rng;
 use simulator::FaultPlan;
 
-#[cfg(feature = "paxosrsm")]
-use crate::simulation::group::GroupParams;
 use crate::simulation::{
     history::OperationMix,
     random_runs,
@@ -32,16 +30,6 @@ pub fn workload(seed: u64) -> WorkloadParams {
         timeout: Duration::from_secs(5),
         ..WorkloadParams::SCRIPTED
     }
-}
-
-/// Returns the production defaults, except that half of the runs take frequent snapshots.
-#[cfg(feature = "paxosrsm")]
-pub fn group_params(seed: u64, replicas: u16) -> GroupParams {
-    let defaults = GroupParams { max_in_flight_batches: 2, ..GroupParams::new(replicas) };
-    if seed.is_multiple_of(2) {
-        return defaults;
-    }
-    GroupParams { snapshot_bytes: 4 << 20, trailing_slots: 2, ..defaults }
 }
 
 pub fn run<S: SimStore>(params: &dyn StoreParams<Store = S>, plan: FaultPlan) {

@@ -2,6 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
+use group_simulation::GroupParams;
 use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::Scheme;
 use simulator::{Fault, FaultPlan};
@@ -9,10 +10,7 @@ use simulator::{Fault, FaultPlan};
 #[cfg(feature = "txn2pc")]
 use super::memory::HeapMeter;
 use super::{memory::MemoryParams, node::replicas};
-use crate::{
-    Layer, StoreLimits,
-    simulation::{group::GroupParams, workload::WorkloadParams},
-};
+use crate::{Layer, StoreLimits, simulation::workload::WorkloadParams};
 
 #[derive(Clone, Debug)]
 pub struct Params {

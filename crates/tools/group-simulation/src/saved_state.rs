@@ -6,13 +6,13 @@ use bytes::Bytes;
 use paxosrsm::{StateMachine, state_machine::restore};
 
 /// A snapshot that is compared byte by byte, but printed as the state that it holds.
-pub(crate) struct SavedState<M> {
+pub struct SavedState<M> {
     snapshot: Bytes,
     machine: PhantomData<M>,
 }
 
 impl<M: StateMachine> SavedState<M> {
-    pub(crate) fn of(machine: &M) -> Self {
+    pub fn of(machine: &M) -> Self {
         Self { snapshot: machine.snapshot().into_bytes().into(), machine: PhantomData }
     }
 }

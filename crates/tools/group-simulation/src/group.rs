@@ -75,6 +75,15 @@ impl GroupParams {
             slow_call_rate: 0,
         }
     }
+
+    /// Returns the production defaults for a run on slow hardware. Half of the seeds take frequent snapshots.
+    pub fn for_slow_hardware(seed: u64, replicas: u16) -> Self {
+        let defaults = Self { max_in_flight_batches: 2, ..Self::new(replicas) };
+        if seed.is_multiple_of(2) {
+            return defaults;
+        }
+        Self { snapshot_bytes: 4 << 20, trailing_slots: 2, ..defaults }
+    }
 }
 
 /// Reports a random share of the state machine's calls as slow.
