@@ -57,10 +57,11 @@ const BASE: [&str; 3] = ["protocol", "net", "table"];
 const STORE: [&str; 4] = ["datastore", "cluster", "gateway", "synod"];
 
 /// The crates in `crates/tools`.
-const TOOLS: [&str; 9] = [
+const TOOLS: [&str; 10] = [
     "simulator",
     "history-checker",
     "group-simulation",
+    "consensus-suite",
     "layer-suites",
     "process-cluster",
     "lab",

@@ -76,11 +76,11 @@ pub(crate) const PROJECTS: [Project; 5] = [
         chapter: "5, its last stages after 6",
         summary: "a consensus protocol, on which the stores then run",
         runs_on: &["wal", "paxosrsm"],
-        crates: &[with("layer-suites", &["paxosrsm"]), plain("paxosrsm"), plain("protocol")],
+        crates: &[plain("consensus-suite"), plain("paxosrsm"), plain("protocol")],
         libraries: &[plain("bytes"), with("serde", &["derive"]), with("tracing", &["std"])],
         // Its default features add only Lua, which is slow to build.
         node_dependencies: &[Dependency { has_default_features: false, ..plain("synod") }],
-        judge_main: "layer_suites::judge_consensus(my_consensus::MyDesign::new)",
+        judge_main: "consensus_suite::judge_consensus(my_consensus::MyDesign::new)",
         node_main: r#"synod::main_with(synod::Parts::default().consensus("mine", my_consensus::MyDesign::new))"#,
         node_arguments: &["demo", "--store", "kv"],
     },

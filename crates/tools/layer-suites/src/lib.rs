@@ -5,24 +5,20 @@
 //! use layer_suites::Parts;
 //!
 //! let new_engine = |me, _: &[_]| SingleNodeEngine(me);
-//! layer_suites::check_consensus(&[1], new_engine);
 //! layer_suites::check_stores(Parts::default().consensus(new_engine).replicas(1));
 //! ```
 //!
-//! - [`check_consensus`] runs a consensus core in a deterministic simulation. [`judge_consensus`]
-//!   offers the same tests as a program, for `cargo xtask project consensus`.
-//! - [`check_stores`] runs the real servers of the key/value store, the sharded store and a bank on
-//!   any [`Parts`]: consensus, log, disk and network.
+//! [`check_stores`] runs the real servers of the key/value store, the sharded store and a bank on
+//! any [`Parts`]: consensus, log, disk and network.
 //!
-//! The suites of the other parts are in the crates of their traits. `docs/guides/swap.md` is a walk through
-//! all of them.
+//! The suite for a consensus core alone is the crate `consensus-suite`. Those of the other parts are in
+//! the crates of their traits. `docs/guides/swap.md` is a walk through all of them.
 //!
 //! # Features
 //!
 //! The default, `full`, builds every layer. Without it, each of the features `kvpaxos`, `lockmgr`,
 //! `shardkv`, `txn2pc`, `datastore` and `pbservice` adds the equipment for that layer and those
-//! below it, so that its tests run while another layer does not compile. [`check_consensus`] needs
-//! only `paxosrsm`, and [`check_stores`] needs `full`.
+//! below it, so that its tests run while another layer does not compile. [`check_stores`] needs `full`.
 //!
 //! # Limits
 //!
@@ -39,8 +35,6 @@
 #![cfg_attr(not(feature = "full"), allow(unused, reason = "the other layers use it"))]
 
 mod cluster;
-#[cfg(feature = "paxosrsm")]
-mod consensus;
 #[allow(missing_docs, reason = "equipment of Synod's own tests")]
 #[cfg(feature = "shardkv")]
 pub mod direct;
@@ -56,8 +50,6 @@ pub use cluster::Placement;
 #[cfg(feature = "pbservice")]
 pub use cluster::VIEW_LABEL;
 pub use cluster::{Parts, SHARDS, Service, TestCluster, wait_until};
-#[cfg(feature = "paxosrsm")]
-pub use consensus::{MAX_TRAILING_ENTRIES, check_consensus, judge_consensus};
 #[cfg(feature = "shardkv")]
 pub use layer::{GroupMachine, Layer, StoreLimits};
 #[cfg(feature = "full")]

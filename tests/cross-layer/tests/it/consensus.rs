@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use layer_suites::{MAX_TRAILING_ENTRIES, check_consensus};
+use consensus_suite::{MAX_TRAILING_ENTRIES, check_consensus};
 use paxos::Tuning;
 use paxosrsm::{MultiPaxos, single_node::SingleNodeEngine};
 use protocol::NodeId;

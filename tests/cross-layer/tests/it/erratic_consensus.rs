@@ -221,7 +221,7 @@ impl StoreParams for ErraticParams {
 fn store_on_erratic_core_survives_faults() {
     simulator::seeds(40, |seed| {
         let (mut params, plan) = kv::random_run::setup(seed);
-        params.group.trailing_slots = layer_suites::MAX_TRAILING_ENTRIES;
+        params.group.trailing_slots = consensus_suite::MAX_TRAILING_ENTRIES;
         random_runs::run(&ErraticParams(params), plan);
     });
 }

@@ -184,7 +184,7 @@ fn suite_names_broken_guarantee_and_simplest_check() {
     for (flaw, size, guarantee, check) in flaws {
         FLAW.set(flaw);
         let new_engine = |me, members: &[NodeId]| FlawedEngine(multi_paxos(me, members));
-        let suite = || layer_suites::check_consensus(&[size], new_engine);
+        let suite = || consensus_suite::check_consensus(&[size], new_engine);
         let message = simulator::panic_message(&format!("{flaw:?}"), suite);
 
         let is_named =

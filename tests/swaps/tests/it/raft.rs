@@ -5,7 +5,7 @@ use swaps::raft::RaftEngine;
 
 #[test]
 fn conforms() {
-    layer_suites::check_consensus(&[1, 3, 5], RaftEngine::new);
+    consensus_suite::check_consensus(&[1, 3, 5], RaftEngine::new);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::{env, process::ExitCode};
 
-use layer_suites::{MAX_TRAILING_ENTRIES, judge_consensus};
+use consensus_suite::{MAX_TRAILING_ENTRIES, judge_consensus};
 use paxosrsm::{MultiPaxos, paxos::Tuning};
 use project_consensus::{
     solution::RaftEngine,

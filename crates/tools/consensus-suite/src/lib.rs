@@ -1,4 +1,22 @@
-//! The conformance suite of `paxosrsm::consensus::Consensus`, in stages.
+//! Gives a verdict on a consensus core, from a test in your own crate.
+//!
+//! ```no_run
+//! use paxosrsm::single_node::SingleNodeEngine;
+//!
+//! consensus_suite::check_consensus(&[1], |me, _| SingleNodeEngine(me));
+//! ```
+//!
+//! [`check_consensus`] checks the contract of [`paxosrsm::consensus::Consensus`] in stages, in a
+//! deterministic simulation. [`judge_consensus`] offers the same tests as a program, for
+//! `cargo xtask project consensus`. `docs/guides/swap.md` says how to write a core.
+//!
+//! # Limits
+//!
+//! A suite that passes has found no bug in its runs, which is no proof. The runs are short enough
+//! for every commit; with `SYNOD_DEPTH=soak:N` in the environment, a test takes twenty times
+//! the seeds, and others for each `N`.
+//!
+//! # Where to start reading
 //!
 //! A test runs real replicas on the core under test, in the simulator:
 //!

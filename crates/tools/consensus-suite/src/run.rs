@@ -6,7 +6,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
 };
 
-use super::{
+use crate::{
     group::Setup,
     journal::Journal,
     observer::{Observer, RunningCall, TracingLines, observe},
@@ -16,28 +16,28 @@ use super::{
     stages::Test,
 };
 
-pub(super) struct Run<'a> {
-    pub(super) test: &'a Test,
+pub(crate) struct Run<'a> {
+    pub(crate) test: &'a Test,
     /// The sizes of groups, of which the seed selects one.
-    pub(super) sizes: &'a [u16],
-    pub(super) seed: u64,
-    pub(super) start: Start<'a>,
-    pub(super) running: RunningCall,
+    pub(crate) sizes: &'a [u16],
+    pub(crate) seed: u64,
+    pub(crate) start: Start<'a>,
+    pub(crate) running: RunningCall,
 }
 
 impl Run<'_> {
     /// Makes the run, and returns its fingerprint.
-    pub(super) fn check(&self) -> Result<u64, Failure> {
+    pub(crate) fn check(&self) -> Result<u64, Failure> {
         self.attempt(None)
     }
 
     /// Makes the run again, with a journal. Passes each line of that journal to `print`.
-    pub(super) fn trace(&self, print: Option<fn(&str)>) -> Result<u64, Failure> {
+    pub(crate) fn trace(&self, print: Option<fn(&str)>) -> Result<u64, Failure> {
         tracing::subscriber::with_default(TracingLines, || self.attempt(Some(Journal::new(print))))
     }
 
     /// Returns the screen that explains the `failure` of this run.
-    pub(super) fn explain(&self, failure: &Failure, print: Option<fn(&str)>) -> String {
+    pub(crate) fn explain(&self, failure: &Failure, print: Option<fn(&str)>) -> String {
         let is_repeatable = self.trace(print).as_ref() == Err(failure);
         let observer = observe(mem::take);
         if is_repeatable {
@@ -53,7 +53,7 @@ impl Run<'_> {
         report::screen(&failure, &self.describe(), &Observer::default())
     }
 
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let Test { stage, name, .. } = self.test;
         let size = self.test.size(self.sizes, self.seed);
         format!("Stage {stage}, test {name}, seed {}, in a group of {size}.", self.seed)

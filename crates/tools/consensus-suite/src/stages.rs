@@ -1,29 +1,29 @@
 //! The tests of the suite, from the simplest to the hardest.
 
-use super::{
+use crate::{
     competing_leaders,
     group::{Group, Setup, Stage},
     scenarios,
 };
 
-pub(super) struct Test {
-    pub(super) stage: Stage,
-    pub(super) name: &'static str,
+pub(crate) struct Test {
+    pub(crate) stage: Stage,
+    pub(crate) name: &'static str,
     /// The smallest group that the test needs.
     min_size: u16,
     seeds_per_size: u64,
     /// Starts a group and injects the faults.
-    pub(super) run: fn(Setup<'_>) -> Group,
+    pub(crate) run: fn(Setup<'_>) -> Group,
 }
 
 impl Test {
     /// Returns the number of seeds with which the test covers those of the `sizes` that it can use.
-    pub(super) fn seeds(&self, sizes: &[u16]) -> u64 {
+    pub(crate) fn seeds(&self, sizes: &[u16]) -> u64 {
         self.seeds_per_size * self.usable(sizes).len() as u64
     }
 
     /// Returns the size of the group for this seed. The sizes take turns.
-    pub(super) fn size(&self, sizes: &[u16], seed: u64) -> u16 {
+    pub(crate) fn size(&self, sizes: &[u16], seed: u64) -> u16 {
         let usable = self.usable(sizes);
         usable[(seed % usable.len() as u64) as usize]
     }
@@ -33,7 +33,7 @@ impl Test {
     }
 }
 
-pub(super) const TESTS: &[Test] = &[
+pub(crate) const TESTS: &[Test] = &[
     Test {
         stage: Stage::Elect,
         name: "elects_a_leader_and_keeps_it",

@@ -10,7 +10,7 @@ use paxosrsm::consensus::{MAX_COMMAND_BYTES, Role};
 use protocol::{NodeId, Time};
 use simulator::{DurationRange, Fault, FaultPlan, add_leader_churn};
 
-use super::{
+use crate::{
     MAX_TRAILING_ENTRIES,
     contract::Contract,
     group::{
@@ -91,7 +91,7 @@ fn elect(group: &mut Group, favorite: NodeId, voters: &[NodeId]) {
 
 // Stage 1: elect.
 
-pub(super) fn elects_a_leader_and_keeps_it(setup: Setup<'_>) -> Group {
+pub(crate) fn elects_a_leader_and_keeps_it(setup: Setup<'_>) -> Group {
     let mut group = setup.start();
     let nodes = group.nodes.clone();
 
@@ -115,7 +115,7 @@ pub(super) fn elects_a_leader_and_keeps_it(setup: Setup<'_>) -> Group {
     }
 }
 
-pub(super) fn replaces_a_leader_that_is_cut_off(setup: Setup<'_>) -> Group {
+pub(crate) fn replaces_a_leader_that_is_cut_off(setup: Setup<'_>) -> Group {
     let Started { mut group, mut leader, .. } = start(setup);
     for _ in 0..3 {
         group.cut_off(&[leader]);
@@ -126,7 +126,7 @@ pub(super) fn replaces_a_leader_that_is_cut_off(setup: Setup<'_>) -> Group {
     group
 }
 
-pub(super) fn minority_elects_no_leader(setup: Setup<'_>) -> Group {
+pub(crate) fn minority_elects_no_leader(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half, second_half } = start(setup);
     group.inject(&Fault::Partition(vec![vec![leader], first_half, second_half]));
 
@@ -169,7 +169,7 @@ fn canvass(group: &mut Group, candidate: NodeId, voters: &[NodeId]) {
     group.run_for(MOMENT);
 }
 
-pub(super) fn two_candidates_do_not_both_win(setup: Setup<'_>) -> Group {
+pub(crate) fn two_candidates_do_not_both_win(setup: Setup<'_>) -> Group {
     let (mut group, candidates) = start_two_candidates(setup);
     let voters = group.except(&candidates);
 
@@ -181,7 +181,7 @@ pub(super) fn two_candidates_do_not_both_win(setup: Setup<'_>) -> Group {
 }
 
 /// A candidate gets the votes of an earlier campaign, after the voters have elected its rival.
-pub(super) fn late_votes_make_no_second_leader(setup: Setup<'_>) -> Group {
+pub(crate) fn late_votes_make_no_second_leader(setup: Setup<'_>) -> Group {
     let (mut group, candidates) = start_two_candidates(setup);
     let [slow, rival] = candidates[..] else { return group };
     let voters = group.except(&candidates);
@@ -204,7 +204,7 @@ pub(super) fn late_votes_make_no_second_leader(setup: Setup<'_>) -> Group {
 
 // Stage 2: replicate.
 
-pub(super) fn commits_through_every_member(setup: Setup<'_>) -> Group {
+pub(crate) fn commits_through_every_member(setup: Setup<'_>) -> Group {
     let Started { mut group, .. } = start(setup);
     for node in group.nodes.clone().into_iter().cycle().take(10) {
         group.commit(&[node]);
@@ -212,7 +212,7 @@ pub(super) fn commits_through_every_member(setup: Setup<'_>) -> Group {
     group
 }
 
-pub(super) fn commits_concurrent_and_large_commands(setup: Setup<'_>) -> Group {
+pub(crate) fn commits_concurrent_and_large_commands(setup: Setup<'_>) -> Group {
     let Started { mut group, .. } = start(setup);
     let nodes = group.nodes.clone();
     for _ in 0..3 {
@@ -227,7 +227,7 @@ pub(super) fn commits_concurrent_and_large_commands(setup: Setup<'_>) -> Group {
     group
 }
 
-pub(super) fn commits_despite_lost_messages(mut setup: Setup<'_>) -> Group {
+pub(crate) fn commits_despite_lost_messages(mut setup: Setup<'_>) -> Group {
     setup.plan.profile.loss = 100;
     let mut group = setup.start();
     note(format_args!("Each link loses a tenth of its messages"));
@@ -237,7 +237,7 @@ pub(super) fn commits_despite_lost_messages(mut setup: Setup<'_>) -> Group {
     group
 }
 
-pub(super) fn leader_that_is_cut_off_commits_nothing(setup: Setup<'_>) -> Group {
+pub(crate) fn leader_that_is_cut_off_commits_nothing(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, .. } = start(setup);
     group.commit(&[leader]);
 
@@ -250,7 +250,7 @@ pub(super) fn leader_that_is_cut_off_commits_nothing(setup: Setup<'_>) -> Group 
 }
 
 /// A leader is replaced before it hears that its followers have a command, so it cannot call that command refused.
-pub(super) fn command_outlives_its_leader(setup: Setup<'_>) -> Group {
+pub(crate) fn command_outlives_its_leader(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, .. } = start(setup);
     let followers = group.except(&[leader]);
     group.commit(&[leader]);
@@ -268,7 +268,7 @@ pub(super) fn command_outlives_its_leader(setup: Setup<'_>) -> Group {
 }
 
 /// Members that have missed a command come back at the moment when the leader is lost.
-pub(super) fn new_leader_has_all_committed_entries(setup: Setup<'_>) -> Group {
+pub(crate) fn new_leader_has_all_committed_entries(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half: lagging, .. } = start(setup);
     group.cut_off(&lagging);
     group.commit(&group.except(&lagging));
@@ -283,7 +283,7 @@ pub(super) fn new_leader_has_all_committed_entries(setup: Setup<'_>) -> Group {
 // Stage 3: restart.
 
 /// All members lose power as soon as a command is acknowledged.
-pub(super) fn entries_survive_a_power_cut_of_all(mut setup: Setup<'_>) -> Group {
+pub(crate) fn entries_survive_a_power_cut_of_all(mut setup: Setup<'_>) -> Group {
     setup.plan.profile.sync_latency =
         DurationRange::new(Duration::from_millis(5), Duration::from_millis(20));
     let mut group = setup.start();
@@ -296,7 +296,7 @@ pub(super) fn entries_survive_a_power_cut_of_all(mut setup: Setup<'_>) -> Group 
 }
 
 /// The only followers that have a command lose power, and the leader never helps them.
-pub(super) fn entries_survive_a_power_cut_of_followers(mut setup: Setup<'_>) -> Group {
+pub(crate) fn entries_survive_a_power_cut_of_followers(mut setup: Setup<'_>) -> Group {
     setup.plan.profile.sync_latency.max = Duration::from_millis(20);
     let Started { mut group, leader, first_half: witnesses, .. } = start(setup);
     commit_among(&mut group, &with(leader, &witnesses), Others::Pause);
@@ -307,7 +307,7 @@ pub(super) fn entries_survive_a_power_cut_of_followers(mut setup: Setup<'_>) -> 
     group
 }
 
-pub(super) fn votes_survive_a_power_cut(setup: Setup<'_>) -> Group {
+pub(crate) fn votes_survive_a_power_cut(setup: Setup<'_>) -> Group {
     let (mut group, candidates) = start_two_candidates(setup);
     let voters = group.except(&candidates);
     for &candidate in candidates.iter().cycle().take(6) {
@@ -322,7 +322,7 @@ pub(super) fn votes_survive_a_power_cut(setup: Setup<'_>) -> Group {
 // Stage 4: competing leaders.
 
 /// Followers get old messages of their leader, after they have acknowledged a newer command.
-pub(super) fn late_requests_undo_no_entries(setup: Setup<'_>) -> Group {
+pub(crate) fn late_requests_undo_no_entries(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half: witnesses, .. } = start(setup);
     group.run_for(MOMENT);
     group.connect(&[leader], Others::Pause);
@@ -342,7 +342,7 @@ pub(super) fn late_requests_undo_no_entries(setup: Setup<'_>) -> Group {
 }
 
 /// A leader gets acknowledgments from its earlier term, for entries that have been replaced since.
-pub(super) fn replies_to_an_earlier_term_commit_nothing(setup: Setup<'_>) -> Group {
+pub(crate) fn replies_to_an_earlier_term_commit_nothing(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half, .. } = start(setup);
     let slow = first_half[0];
     let others = group.except(&[leader, slow]);
@@ -379,7 +379,7 @@ pub(super) fn replies_to_an_earlier_term_commit_nothing(setup: Setup<'_>) -> Gro
 
 /// A leader gets acknowledgments from its earlier term, for entries that it proposes again. A rival has newer
 /// entries, which this leader has not seen.
-pub(super) fn replies_to_an_earlier_term_commit_no_old_entry(setup: Setup<'_>) -> Group {
+pub(crate) fn replies_to_an_earlier_term_commit_no_old_entry(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half, second_half } = start(setup);
     let slow = first_half[0];
     let rival = second_half[0];
@@ -416,7 +416,7 @@ pub(super) fn replies_to_an_earlier_term_commit_no_old_entry(setup: Setup<'_>) -
 }
 
 /// Figure 8 of the Raft paper: a majority has an old entry, but a member with a newer one can still win.
-pub(super) fn entries_survive_alternating_leaders(setup: Setup<'_>) -> Group {
+pub(crate) fn entries_survive_alternating_leaders(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, first_half: voters, second_half } = start(setup);
     let rival = second_half[0];
     group.commit(&[leader]);
@@ -447,7 +447,7 @@ pub(super) fn entries_survive_alternating_leaders(setup: Setup<'_>) -> Group {
 
 // Stage 5: reads.
 
-pub(super) fn reads_through_every_member(setup: Setup<'_>) -> Group {
+pub(crate) fn reads_through_every_member(setup: Setup<'_>) -> Group {
     let Started { mut group, .. } = start(setup);
     let nodes = group.nodes.clone();
     for writer in nodes.iter().cycle().take(5) {
@@ -461,7 +461,7 @@ pub(super) fn reads_through_every_member(setup: Setup<'_>) -> Group {
 }
 
 /// A leader gets a read in the moment of its election, when it may not know what is committed.
-pub(super) fn new_leader_reads_all_committed_entries(setup: Setup<'_>) -> Group {
+pub(crate) fn new_leader_reads_all_committed_entries(setup: Setup<'_>) -> Group {
     let Started { mut group, .. } = start(setup);
     let nodes = group.nodes.clone();
     for _ in 0..5 {
@@ -475,7 +475,7 @@ pub(super) fn new_leader_reads_all_committed_entries(setup: Setup<'_>) -> Group 
 }
 
 /// A leader that has been replaced gets a read, and then the replies to its last heartbeats.
-pub(super) fn deposed_leader_answers_no_read(setup: Setup<'_>) -> Group {
+pub(crate) fn deposed_leader_answers_no_read(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, .. } = start(setup);
     let followers = group.except(&[leader]);
     group.commit(&[leader]);
@@ -514,7 +514,7 @@ fn commit_many(group: &mut Group, servers: &[NodeId]) {
     group.execute(servers, Operation::Read);
 }
 
-pub(super) fn truncates_its_log(setup: Setup<'_>) -> Group {
+pub(crate) fn truncates_its_log(setup: Setup<'_>) -> Group {
     let Started { mut group, .. } = start_compacting(setup);
     let nodes = group.nodes.clone();
     for _ in 0..3 {
@@ -563,7 +563,7 @@ fn start_with_lagging_member(setup: Setup<'_>) -> Started {
     started
 }
 
-pub(super) fn lagging_member_gets_a_snapshot(setup: Setup<'_>) -> Group {
+pub(crate) fn lagging_member_gets_a_snapshot(setup: Setup<'_>) -> Group {
     let Started { mut group, leader: lagging, .. } = start_with_lagging_member(setup);
     let nodes = group.nodes.clone();
     group.heal();
@@ -582,7 +582,7 @@ pub(super) fn lagging_member_gets_a_snapshot(setup: Setup<'_>) -> Group {
 }
 
 /// A member loses power when it has a peer's snapshot on its disk, but no record of that.
-pub(super) fn installation_survives_a_power_cut(setup: Setup<'_>) -> Group {
+pub(crate) fn installation_survives_a_power_cut(setup: Setup<'_>) -> Group {
     let Started { mut group, leader: lagging, .. } = start_with_lagging_member(setup);
     group.heal();
     group.run_until(PATIENCE, |contract| contract.members[&lagging].is_paused);
@@ -594,7 +594,7 @@ pub(super) fn installation_survives_a_power_cut(setup: Setup<'_>) -> Group {
 
 /// A crash between writing a snapshot and truncating the log leaves a log that refers to the older
 /// snapshot. The recovered core must offer the newer one, because the replica serves no other.
-pub(super) fn offers_a_snapshot_from_just_before_a_crash(setup: Setup<'_>) -> Group {
+pub(crate) fn offers_a_snapshot_from_just_before_a_crash(setup: Setup<'_>) -> Group {
     let Started { mut group, leader: lagging, .. } = start_with_lagging_member(setup);
     let others = group.except(&[lagging]);
     note(format_args!("The next snapshots become durable, but `compact` is not called for them"));
@@ -611,7 +611,7 @@ pub(super) fn offers_a_snapshot_from_just_before_a_crash(setup: Setup<'_>) -> Gr
 
 /// A member that has truncated its log and lost its snapshots must either refuse to start, or get
 /// the missing state from its peers.
-pub(super) fn lost_snapshot_skips_no_entries(setup: Setup<'_>) -> Group {
+pub(crate) fn lost_snapshot_skips_no_entries(setup: Setup<'_>) -> Group {
     let Started { mut group, leader, .. } = start_compacting(setup);
     let nodes = group.nodes.clone();
     commit_many(&mut group, &nodes);
@@ -632,7 +632,7 @@ pub(super) fn lost_snapshot_skips_no_entries(setup: Setup<'_>) -> Group {
 
 // Stage 7: random faults.
 
-pub(super) fn survives_random_faults(mut setup: Setup<'_>) -> Group {
+pub(crate) fn survives_random_faults(mut setup: Setup<'_>) -> Group {
     let seed = setup.plan.seed;
     let nodes = setup.nodes();
     let Setup { rng, params, plan, .. } = &mut setup;

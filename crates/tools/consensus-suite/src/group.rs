@@ -11,7 +11,7 @@ use paxosrsm::consensus::{Role, Slot, Status};
 use protocol::{NodeId, Rng, Time};
 use simulator::{Fault, FaultPlan, reliable_plan};
 
-use super::{
+use crate::{
     MAX_TRAILING_ENTRIES,
     contract::{Contract, PADDING, name},
     observer::observe,
@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The time in which a connected majority must agree on a leader.
-pub(super) const ELECTION_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const ELECTION_LIMIT: Duration = Duration::from_secs(10);
 /// The time in which a connected majority must serve a client that keeps trying.
 const REQUEST_LIMIT: Duration = Duration::from_secs(20);
 /// The time in which all members must catch up after the faults.
@@ -37,11 +37,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Longer than any pause of a test.
 const LONG_PAUSE: Duration = Duration::from_secs(600);
 /// The rate of a fault that affects all messages, per mille.
-pub(super) const ALL: u64 = 1000;
+pub(crate) const ALL: u64 = 1000;
 
 /// The stages of the suite. A test uses nothing of a later stage than its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     Elect,
     Replicate,
     Restart,
@@ -52,7 +52,7 @@ pub(super) enum Stage {
 }
 
 impl Stage {
-    pub(super) fn title(self) -> &'static str {
+    pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Elect => "elect",
             Self::Replicate => "replicate",
@@ -73,25 +73,25 @@ impl fmt::Display for Stage {
 }
 
 /// A group that has not started yet. By default it has reliable links, and takes no snapshots.
-pub(super) struct Setup<'a> {
-    pub(super) params: GroupParams,
-    pub(super) plan: FaultPlan,
-    pub(super) rng: Rng,
+pub(crate) struct Setup<'a> {
+    pub(crate) params: GroupParams,
+    pub(crate) plan: FaultPlan,
+    pub(crate) rng: Rng,
     stage: Stage,
     start: Start<'a>,
 }
 
 impl<'a> Setup<'a> {
-    pub(super) fn new(stage: Stage, size: u16, seed: u64, start: Start<'a>) -> Self {
+    pub(crate) fn new(stage: Stage, size: u16, seed: u64, start: Start<'a>) -> Self {
         let params = GroupParams { trailing_slots: MAX_TRAILING_ENTRIES, ..GroupParams::new(size) };
         Self { params, plan: reliable_plan(seed), rng: Rng::new(seed).fork(0xAD_5E), stage, start }
     }
 
-    pub(super) fn nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn nodes(&self) -> Vec<NodeId> {
         (1..=self.params.replicas).map(NodeId).collect()
     }
 
-    pub(super) fn start(self) -> Group {
+    pub(crate) fn start(self) -> Group {
         Group {
             nodes: self.nodes(),
             simulation: (self.start)(self.params, self.plan),
@@ -104,7 +104,7 @@ impl<'a> Setup<'a> {
 
 /// What a client does.
 #[derive(Clone, Copy)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     /// Proposes a new command, which is padded to this number of bytes.
     Command(usize),
     Read,
@@ -113,17 +113,17 @@ pub(super) enum Operation {
 }
 
 /// A command that consists of its name.
-pub(super) const COMMAND: Operation = Operation::Command(0);
+pub(crate) const COMMAND: Operation = Operation::Command(0);
 
 /// What the members do that are not connected.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Others {
+pub(crate) enum Others {
     Run,
     Pause,
 }
 
 /// Prints nodes as `n1 n3`.
-pub(super) struct List<'a>(pub(super) &'a [NodeId]);
+pub(crate) struct List<'a>(pub(crate) &'a [NodeId]);
 
 impl fmt::Display for List<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -135,39 +135,39 @@ impl fmt::Display for List<'_> {
 }
 
 /// Adds a step of the test to the journal.
-pub(super) fn note(text: fmt::Arguments<'_>) {
+pub(crate) fn note(text: fmt::Arguments<'_>) {
     observe(|observer| observer.note(text));
 }
 
 /// Returns the status of `node`, or that of a new follower if the node is down.
-pub(super) fn status(node: NodeId) -> Status {
+pub(crate) fn status(node: NodeId) -> Status {
     observe(|observer| observer.contract.members.get(&node).map(|member| member.status.clone()))
         .unwrap_or_default()
 }
 
 /// A running group.
-pub(super) struct Group {
-    pub(super) simulation: Box<dyn Simulation>,
-    pub(super) nodes: Vec<NodeId>,
-    pub(super) rng: Rng,
-    pub(super) stage: Stage,
+pub(crate) struct Group {
+    pub(crate) simulation: Box<dyn Simulation>,
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) rng: Rng,
+    pub(crate) stage: Stage,
     /// The number of the latest request.
     requests: u64,
 }
 
 impl Group {
     /// Returns the members other than the `excluded`.
-    pub(super) fn except(&self, excluded: &[NodeId]) -> Vec<NodeId> {
+    pub(crate) fn except(&self, excluded: &[NodeId]) -> Vec<NodeId> {
         self.nodes.iter().copied().filter(|node| !excluded.contains(node)).collect()
     }
 
     /// Returns the time at which `duration` will have passed.
-    pub(super) fn after(&self, duration: Duration) -> Time {
+    pub(crate) fn after(&self, duration: Duration) -> Time {
         self.simulation.now().plus(duration)
     }
 
     /// Runs until a node has handled an event, and returns that node. Returns `None` at `end`.
-    pub(super) fn step(&mut self, end: Time) -> Option<NodeId> {
+    pub(crate) fn step(&mut self, end: Time) -> Option<NodeId> {
         if self.simulation.events() > MAX_EVENTS {
             let details = format!(
                 "The run has had {MAX_EVENTS} events. Look for messages that cause each other \
@@ -178,12 +178,12 @@ impl Group {
         self.simulation.step(end)
     }
 
-    pub(super) fn run_for(&mut self, duration: Duration) {
+    pub(crate) fn run_for(&mut self, duration: Duration) {
         self.run_until(duration, |_| false);
     }
 
     /// Runs until `is_met`, but at most for `duration`. Returns whether the condition is met.
-    pub(super) fn run_until(
+    pub(crate) fn run_until(
         &mut self,
         duration: Duration,
         is_met: impl Fn(&Contract) -> bool,
@@ -198,7 +198,7 @@ impl Group {
     }
 
     /// Waits until one of the `connected` members leads, and all of them name it as their leader.
-    pub(super) fn wait_for_leader(&mut self, connected: &[NodeId]) -> NodeId {
+    pub(crate) fn wait_for_leader(&mut self, connected: &[NodeId]) -> NodeId {
         self.run_until(ELECTION_LIMIT, |contract| common_leader(contract, connected).is_ok());
         observe(|observer| common_leader(&observer.contract, connected)).unwrap_or_else(|reason| {
             let details = format!(
@@ -210,7 +210,7 @@ impl Group {
     }
 
     /// Sends one request to the replica of `node`, and returns the id of the request.
-    pub(super) fn submit(&mut self, node: NodeId, operation: Operation) -> u64 {
+    pub(crate) fn submit(&mut self, node: NodeId, operation: Operation) -> u64 {
         self.requests += 1;
         let bytes = self.bytes(operation);
         let request = match operation {
@@ -233,7 +233,7 @@ impl Group {
     }
 
     /// Asks the replica of `node` for a snapshot of all its entries.
-    pub(super) fn request_snapshot(&mut self, node: NodeId) {
+    pub(crate) fn request_snapshot(&mut self, node: NodeId) {
         let next = observe(|observer| observer.contract.member(node).next);
         self.requests += 1;
         self.simulation.submit(node, self.requests, ClientRequest::Snapshot(next));
@@ -241,7 +241,7 @@ impl Group {
 
     /// Tries an operation at the `servers`, which reach a majority, until it succeeds. Each attempt has
     /// a command of its own, and goes to the newest leader among the servers if there is one.
-    pub(super) fn execute(&mut self, servers: &[NodeId], operation: Operation) {
+    pub(crate) fn execute(&mut self, servers: &[NodeId], operation: Operation) {
         let end = self.after(REQUEST_LIMIT);
         loop {
             let leaders = servers.iter().filter(|node| status(**node).role == Role::Leader);
@@ -275,18 +275,18 @@ impl Group {
     }
 
     /// Commits a command at one of the `servers`.
-    pub(super) fn commit(&mut self, servers: &[NodeId]) {
+    pub(crate) fn commit(&mut self, servers: &[NodeId]) {
         self.execute(servers, COMMAND);
     }
 
     /// Injects a fault, and notes it.
-    pub(super) fn inject(&mut self, fault: &Fault) {
+    pub(crate) fn inject(&mut self, fault: &Fault) {
         note(format_args!("{fault}"));
         self.simulation.inject(fault);
     }
 
     /// Drops all messages between the `nodes` and the other members. Ends earlier such cuts.
-    pub(super) fn cut_off(&mut self, nodes: &[NodeId]) {
+    pub(crate) fn cut_off(&mut self, nodes: &[NodeId]) {
         note(format_args!(
             "The network splits into {} and {}",
             List(nodes),
@@ -296,7 +296,7 @@ impl Group {
     }
 
     /// Lets only the members `connected` reach each other. All other links hold their messages back.
-    pub(super) fn connect(&mut self, connected: &[NodeId], others: Others) {
+    pub(crate) fn connect(&mut self, connected: &[NodeId], others: Others) {
         let rest = if others == Others::Pause { "; the others are paused" } else { "" };
         match connected {
             [node] => note(format_args!("{node} is alone, and its messages are held back{rest}")),
@@ -308,7 +308,7 @@ impl Group {
     }
 
     /// Holds back all messages, but between the members `connected` only `rate` per mille of them.
-    pub(super) fn hold_all_but(&mut self, connected: &[NodeId], rate: u64) {
+    pub(crate) fn hold_all_but(&mut self, connected: &[NodeId], rate: u64) {
         for &from in &self.nodes {
             for &to in &self.nodes {
                 let is_open = connected.contains(&from) && connected.contains(&to);
@@ -318,7 +318,7 @@ impl Group {
         }
     }
 
-    pub(super) fn pause_all_but(&mut self, running: &[NodeId]) {
+    pub(crate) fn pause_all_but(&mut self, running: &[NodeId]) {
         for &node in &self.nodes {
             self.simulation.inject(&Fault::Resume(node));
             if !running.contains(&node) {
@@ -328,7 +328,7 @@ impl Group {
     }
 
     /// Delivers the messages that were held back on their way from the `senders` to the `receivers`.
-    pub(super) fn release(&mut self, senders: &[NodeId], receivers: &[NodeId]) {
+    pub(crate) fn release(&mut self, senders: &[NodeId], receivers: &[NodeId]) {
         for &from in senders {
             for &to in receivers {
                 self.simulation.inject(&Fault::Release { from, to, rate: ALL });
@@ -337,7 +337,7 @@ impl Group {
     }
 
     /// Cuts the power of the `nodes`, and starts them again from their disks.
-    pub(super) fn restart(&mut self, nodes: &[NodeId]) {
+    pub(crate) fn restart(&mut self, nodes: &[NodeId]) {
         note(format_args!("Power cut and restart of {}", List(nodes)));
         for &node in nodes {
             self.simulation.inject(&Fault::Crash(node));
@@ -346,7 +346,7 @@ impl Group {
     }
 
     /// Ends all faults.
-    pub(super) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         note(format_args!("From now on all members are up and connected"));
         self.pause_all_but(&self.nodes.clone());
         self.simulation.heal_all();
@@ -354,7 +354,7 @@ impl Group {
 
     /// Ends all faults, and requires that the group commits and that every member catches up. Returns
     /// the fingerprint of the run.
-    pub(super) fn finish(mut self) -> u64 {
+    pub(crate) fn finish(mut self) -> u64 {
         self.heal();
         let nodes = self.nodes.clone();
         self.wait_for_leader(&nodes);
@@ -406,7 +406,7 @@ impl Group {
 }
 
 /// Returns the leader among the members `connected` that all of them name, or else what is missing.
-pub(super) fn common_leader(contract: &Contract, connected: &[NodeId]) -> Result<NodeId, String> {
+pub(crate) fn common_leader(contract: &Contract, connected: &[NodeId]) -> Result<NodeId, String> {
     let members = contract.members.iter().filter(|(node, _)| connected.contains(node));
     let leaders = members.clone().filter(|(_, member)| member.status.role == Role::Leader);
     let Some((&leader, _)) = leaders.max_by_key(|(_, member)| member.status.term) else {

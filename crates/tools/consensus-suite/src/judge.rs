@@ -15,7 +15,7 @@ use paxosrsm::ConsensusEngine;
 use protocol::NodeId;
 use signal_hook::consts::SIGXCPU;
 
-use super::{
+use crate::{
     journal::seconds,
     observer::{Call, Observer, RunningCall, note_panic},
     report,

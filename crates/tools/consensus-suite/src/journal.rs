@@ -8,7 +8,7 @@ use std::{
 
 use protocol::{NodeId, Time};
 
-use super::{contract::PADDING, rules::CallNumber};
+use crate::{contract::PADDING, rules::CallNumber};
 
 /// The most events that a journal keeps. It drops the oldest.
 const MAX_EVENTS: usize = 100_000;
@@ -19,22 +19,22 @@ const LATE: Duration = Duration::from_millis(50);
 
 /// A call of a core with its effects, or something that the test has done.
 #[derive(Default)]
-pub(super) struct Event {
-    pub(super) at: Time,
+pub(crate) struct Event {
+    pub(crate) at: Time,
     /// `None` for something that the test has done.
-    pub(super) node: Option<NodeId>,
+    pub(crate) node: Option<NodeId>,
     /// The number of this call, or else of the latest call.
-    pub(super) call: CallNumber,
-    pub(super) kind: Kind,
-    pub(super) text: String,
+    pub(crate) call: CallNumber,
+    pub(crate) kind: Kind,
+    pub(crate) text: String,
     /// The call that has sent the message, and its time.
-    pub(super) cause: Option<CallNumber>,
-    pub(super) sent_at: Option<Time>,
-    pub(super) effects: Vec<Effect>,
+    pub(crate) cause: Option<CallNumber>,
+    pub(crate) sent_at: Option<Time>,
+    pub(crate) effects: Vec<Effect>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// A fault, or another step of the test.
     #[default]
     Note,
@@ -47,14 +47,14 @@ pub(super) enum Kind {
     Method,
 }
 
-pub(super) struct Effect {
-    pub(super) kind: EffectKind,
-    pub(super) text: String,
+pub(crate) struct Effect {
+    pub(crate) kind: EffectKind,
+    pub(crate) text: String,
 }
 
 /// The kinds of effects, of which the most telling come first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum EffectKind {
+pub(crate) enum EffectKind {
     Wins,
     Role,
     Output,
@@ -65,16 +65,16 @@ pub(super) enum EffectKind {
 }
 
 impl Event {
-    pub(super) fn has(&self, kind: EffectKind) -> bool {
+    pub(crate) fn has(&self, kind: EffectKind) -> bool {
         self.effects.iter().any(|effect| effect.kind == kind)
     }
 
-    pub(super) fn is_late(&self) -> bool {
+    pub(crate) fn is_late(&self) -> bool {
         self.sent_at.is_some_and(|sent_at| self.at.since(sent_at) > LATE)
     }
 
     /// Returns the time, the node and the input.
-    pub(super) fn heading(&self) -> String {
+    pub(crate) fn heading(&self) -> String {
         let time = seconds(self.at);
         let text = &self.text;
         let Some(node) = self.node else { return format!("{time:>9} -- {text}") };
@@ -88,13 +88,13 @@ impl Event {
 }
 
 /// Formats a virtual time: `1.2034s`.
-pub(super) fn seconds(time: Time) -> String {
+pub(crate) fn seconds(time: Time) -> String {
     format!("{:.4}s", time.since(Time::ZERO).as_secs_f64())
 }
 
 #[derive(Default)]
-pub(super) struct Journal {
-    pub(super) events: VecDeque<Event>,
+pub(crate) struct Journal {
+    pub(crate) events: VecDeque<Event>,
     /// The number of the latest events that have no time yet.
     undated: usize,
     /// Prints each line, if all events are wanted.
@@ -102,11 +102,11 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(print: Option<fn(&str)>) -> Self {
+    pub(crate) fn new(print: Option<fn(&str)>) -> Self {
         Self { print, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, event: Event) {
+    pub(crate) fn add(&mut self, event: Event) {
         if self.events.len() == MAX_EVENTS {
             self.events.pop_front();
         }
@@ -115,21 +115,21 @@ impl Journal {
     }
 
     /// Adds an effect to the latest event.
-    pub(super) fn add_effect(&mut self, kind: EffectKind, text: fmt::Arguments<'_>) {
+    pub(crate) fn add_effect(&mut self, kind: EffectKind, text: fmt::Arguments<'_>) {
         if let Some(event) = self.events.back_mut() {
             event.effects.push(Effect { kind, text: shortened(text) });
         }
     }
 
     /// Returns the position of the event of this call.
-    pub(super) fn position(&self, call: CallNumber) -> Option<usize> {
+    pub(crate) fn position(&self, call: CallNumber) -> Option<usize> {
         let position = self.events.partition_point(|event| event.call < call);
         let event = self.events.get(position)?;
         (event.call == call && event.node.is_some()).then_some(position)
     }
 
     /// Gives the latest events their time. A core knows only its own clock, which may drift.
-    pub(super) fn date(&mut self, now: Time) {
+    pub(crate) fn date(&mut self, now: Time) {
         for position in self.events.len() - self.undated..self.events.len() {
             self.events[position].at = now;
             let cause = self.events[position].cause.and_then(|call| self.position(call));
@@ -148,7 +148,7 @@ impl Journal {
 }
 
 /// Formats `text` on one line, without the padding of commands, and up to [`MAX_TEXT_BYTES`].
-pub(super) fn shortened(text: fmt::Arguments<'_>) -> String {
+pub(crate) fn shortened(text: fmt::Arguments<'_>) -> String {
     struct Line(String);
 
     impl Write for Line {

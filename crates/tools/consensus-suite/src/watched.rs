@@ -11,7 +11,7 @@ use paxosrsm::{
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     contract::{Contract, name, names},
     journal::{EffectKind, Event, Kind, shortened},
     observer::{Call, observe},
@@ -20,7 +20,7 @@ use super::{
 
 /// A message with the call that has sent it, so that a report can follow a message back.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Sent<M> {
+pub(crate) struct Sent<M> {
     message: M,
     call: CallNumber,
 }
@@ -41,14 +41,14 @@ impl<M: fmt::Debug> fmt::Debug for Sent<M> {
 }
 
 /// The engine of a [`Watched`] core.
-pub(super) struct WatchedEngine<E> {
-    pub(super) engine: E,
-    pub(super) node: NodeId,
+pub(crate) struct WatchedEngine<E> {
+    pub(crate) engine: E,
+    pub(crate) node: NodeId,
 }
 
 impl<E: ConsensusEngine> WatchedEngine<E> {
     /// Returns whether the core accepts `records` without a snapshot. The core is not used.
-    pub(super) fn starts_without_snapshot(&self, records: RecoveredRecords<Self>) -> bool {
+    pub(crate) fn starts_without_snapshot(&self, records: RecoveredRecords<Self>) -> bool {
         let watch = Watch { node: self.node, is_twin: false };
         let text =
             format_args!("tries to start from {} records, without a snapshot", records.len());
@@ -190,7 +190,7 @@ impl fmt::Display for Described<'_> {
 }
 
 /// The core `C`, with each call and each output checked.
-pub(super) struct Watched<C> {
+pub(crate) struct Watched<C> {
     core: C,
     watch: Watch,
     has_started: bool,

@@ -2,35 +2,35 @@
 
 use std::panic;
 
-pub(super) const AGREEMENT: &str =
+pub(crate) const AGREEMENT: &str =
     "agreement: all members output the same commands at an index, also after restarts";
-pub(super) const ORDER: &str = "order: a core outputs its entries without gaps, and each once";
-pub(super) const PAUSED: &str = "order: a core outputs no entry between `pause` and `install`";
-pub(super) const VALIDITY: &str =
+pub(crate) const ORDER: &str = "order: a core outputs its entries without gaps, and each once";
+pub(crate) const PAUSED: &str = "order: a core outputs no entry between `pause` and `install`";
+pub(crate) const VALIDITY: &str =
     "validity: a command is committed at most once, and only if it was proposed and not refused";
-pub(super) const RESPONDERS: &str =
+pub(crate) const RESPONDERS: &str =
     "responders: each proposal and each read gets its own responder back, in the matching output";
-pub(super) const READS: &str =
+pub(crate) const READS: &str =
     "linearizable reads: a read sees every command that any member had output when the read began";
-pub(super) const ONE_LEADER: &str = "one leader: no two members lead in the same term";
-pub(super) const MAJORITY: &str = "majority: a member wins an election only with a majority";
-pub(super) const MEMBERSHIP: &str = "membership: a core outputs its membership before any entry";
-pub(super) const PROGRESS: &str =
+pub(crate) const ONE_LEADER: &str = "one leader: no two members lead in the same term";
+pub(crate) const MAJORITY: &str = "majority: a member wins an election only with a majority";
+pub(crate) const MEMBERSHIP: &str = "membership: a core outputs its membership before any entry";
+pub(crate) const PROGRESS: &str =
     "progress: a majority that is up and connected elects a leader, commits, and catches up";
-pub(super) const STABLE_LEADER: &str = "progress: a group without faults keeps its leader";
-pub(super) const RECOVERY: &str = "recovery: a core starts from its records and its snapshot";
-pub(super) const BOUNDED_LOG: &str = "bounded log: a core drops the entries that a snapshot covers";
-pub(super) const TRUNCATION: &str = "truncation: a core drops only entries that a snapshot covers";
-pub(super) const DEADLINE: &str =
+pub(crate) const STABLE_LEADER: &str = "progress: a group without faults keeps its leader";
+pub(crate) const RECOVERY: &str = "recovery: a core starts from its records and its snapshot";
+pub(crate) const BOUNDED_LOG: &str = "bounded log: a core drops the entries that a snapshot covers";
+pub(crate) const TRUNCATION: &str = "truncation: a core drops only entries that a snapshot covers";
+pub(crate) const DEADLINE: &str =
     "timers: after `Input::Wake`, the deadline is `None` or in the future";
-pub(super) const IMMEDIATE: &str = "outputs: a core emits them with `output_immediately`";
-pub(super) const DETERMINISM: &str =
+pub(crate) const IMMEDIATE: &str = "outputs: a core emits them with `output_immediately`";
+pub(crate) const DETERMINISM: &str =
     "determinism: the same seed and the same inputs give the same effects";
-pub(super) const BOUNDED_WORK: &str = "bounded work: a core does not flood its peers or its disk";
-pub(super) const RETURNS: &str = "bounded work: each call of a core returns";
-pub(super) const NO_PANIC: &str =
+pub(crate) const BOUNDED_WORK: &str = "bounded work: a core does not flood its peers or its disk";
+pub(crate) const RETURNS: &str = "bounded work: each call of a core returns";
+pub(crate) const NO_PANIC: &str =
     "no panic: a core handles every input, also a late or repeated one";
-pub(super) const NO_STOP: &str =
+pub(crate) const NO_STOP: &str =
     "no alarm: a core with an intact disk neither stops nor reports an error";
 const REPLICA: &str = "the replica can run on the core";
 
@@ -45,27 +45,27 @@ const CHECKED_ELSEWHERE: [(&str, &str); 6] = [
 ];
 
 /// Numbers the calls of all cores in a run, from 1. A repeated run has the same numbers.
-pub(super) type CallNumber = u64;
+pub(crate) type CallNumber = u64;
 
 /// A broken rule, with the evidence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failure {
-    pub(super) rule: &'static str,
+pub(crate) struct Failure {
+    pub(crate) rule: &'static str,
     /// What has happened, in whole sentences.
-    pub(super) details: String,
+    pub(crate) details: String,
     /// The calls that contradict each other, and those that have led to them.
-    pub(super) calls: Vec<CallNumber>,
+    pub(crate) calls: Vec<CallNumber>,
     /// The names of the commands concerned.
-    pub(super) commands: Vec<String>,
+    pub(crate) commands: Vec<String>,
 }
 
 impl Failure {
-    pub(super) fn new(rule: &'static str, details: impl Into<String>) -> Self {
+    pub(crate) fn new(rule: &'static str, details: impl Into<String>) -> Self {
         Self { rule, details: details.into(), calls: Vec::new(), commands: Vec::new() }
     }
 
     /// Converts the message of a check outside this suite.
-    pub(super) fn from_message(message: &str) -> Self {
+    pub(crate) fn from_message(message: &str) -> Self {
         for (prefix, rule) in CHECKED_ELSEWHERE {
             if let Some(details) = message.strip_prefix(prefix) {
                 return Self::new(rule, details);
@@ -74,18 +74,18 @@ impl Failure {
         Self::new(REPLICA, message)
     }
 
-    pub(super) fn with_calls(mut self, calls: impl IntoIterator<Item = CallNumber>) -> Self {
+    pub(crate) fn with_calls(mut self, calls: impl IntoIterator<Item = CallNumber>) -> Self {
         self.calls.extend(calls);
         self
     }
 
     /// Returns whether something has failed to happen, as opposed to something wrong that has happened.
-    pub(super) fn is_about_progress(&self) -> bool {
+    pub(crate) fn is_about_progress(&self) -> bool {
         [PROGRESS, BOUNDED_WORK].contains(&self.rule)
     }
 
     /// Ends the run. Unlike a panic, this prints nothing.
-    pub(super) fn raise(self) -> ! {
+    pub(crate) fn raise(self) -> ! {
         panic::resume_unwind(Box::new(self))
     }
 }

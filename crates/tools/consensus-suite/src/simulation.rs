@@ -19,17 +19,17 @@ use simulator::{
     SystemUnderTest, World,
 };
 
-use super::{
+use crate::{
     observer::observe,
     rules::Failure,
     watched::{Watched, WatchedEngine},
 };
 
 /// Starts a group of the core under test. The test itself injects the faults of the plan.
-pub(super) type Start<'a> = &'a dyn Fn(GroupParams, FaultPlan) -> Box<dyn Simulation>;
+pub(crate) type Start<'a> = &'a dyn Fn(GroupParams, FaultPlan) -> Box<dyn Simulation>;
 
 /// What a client asks of a replica.
-pub(super) enum ClientRequest {
+pub(crate) enum ClientRequest {
     Command(Bytes),
     /// A read that the leader answers.
     Query(Bytes),
@@ -40,7 +40,7 @@ pub(super) enum ClientRequest {
 }
 
 /// A running group.
-pub(super) trait Simulation {
+pub(crate) trait Simulation {
     fn now(&self) -> Time;
     /// Returns the number of events so far.
     fn events(&self) -> u64;
@@ -67,7 +67,7 @@ pub(super) trait Simulation {
 }
 
 /// Returns the [`Start`] of the cores from `new_engine`.
-pub(super) fn starter<E: ConsensusEngine>(
+pub(crate) fn starter<E: ConsensusEngine>(
     new_engine: fn(NodeId, &[NodeId]) -> E,
 ) -> impl Fn(GroupParams, FaultPlan) -> Box<dyn Simulation> {
     move |params, plan| {

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, ops::Range};
 
 use paxosrsm::consensus::Status;
 
-use super::{
+use crate::{
     contract::{Contract, Member},
     journal::{EffectKind, Event, Journal, Kind},
     observer::Observer,
@@ -25,7 +25,7 @@ const MAX_PART_LINES: usize = 2;
 const INDENT: &str = "             ";
 
 /// Returns at most [`MAX_LINES`] lines. `run` describes the test and the seed.
-pub(super) fn screen(failure: &Failure, run: &str, observer: &Observer) -> String {
+pub(crate) fn screen(failure: &Failure, run: &str, observer: &Observer) -> String {
     let mut lines = wrap(&format!("Broken rule: {}.", failure.rule), "", MAX_PART_LINES);
     let details = failure.details.lines().flat_map(|line| wrap(line, "", MAX_DETAIL_LINES));
     lines.extend(details.take(MAX_DETAIL_LINES));

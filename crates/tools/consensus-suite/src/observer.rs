@@ -12,7 +12,7 @@ use std::{
 use protocol::{NodeId, Time};
 use tracing::{Metadata, field::Field, span};
 
-use super::{
+use crate::{
     contract::Contract,
     journal::{EffectKind, Event, Journal, Kind, shortened},
 };
@@ -20,26 +20,26 @@ use super::{
 thread_local!(static OBSERVER: RefCell<Observer> = RefCell::default());
 
 #[derive(Default)]
-pub(super) struct Observer {
-    pub(super) contract: Contract,
-    pub(super) journal: Option<Journal>,
-    pub(super) running: RunningCall,
+pub(crate) struct Observer {
+    pub(crate) contract: Contract,
+    pub(crate) journal: Option<Journal>,
+    pub(crate) running: RunningCall,
     /// The virtual time after the latest event.
-    pub(super) now: Time,
+    pub(crate) now: Time,
     /// Whether the present call goes to a twin: a copy of a core, with which the simulator looks for
     /// nondeterminism. Its effects are not events of the run.
-    pub(super) is_twin: bool,
+    pub(crate) is_twin: bool,
     /// The place in the source of the latest panic, if the program notes it.
-    pub(super) panic_location: Option<String>,
+    pub(crate) panic_location: Option<String>,
 }
 
 /// Calls `use_it` with the observer. `use_it` must not call the core under test.
-pub(super) fn observe<T>(use_it: impl FnOnce(&mut Observer) -> T) -> T {
+pub(crate) fn observe<T>(use_it: impl FnOnce(&mut Observer) -> T) -> T {
     OBSERVER.with_borrow_mut(use_it)
 }
 
 /// Notes the place of a panic, unless it happens while the observer formats a message of the core.
-pub(super) fn note_panic(location: Option<String>) {
+pub(crate) fn note_panic(location: Option<String>) {
     OBSERVER.with(|observer| {
         if let Ok(mut observer) = observer.try_borrow_mut() {
             observer.panic_location = location;
@@ -48,7 +48,7 @@ pub(super) fn note_panic(location: Option<String>) {
 }
 
 impl Observer {
-    pub(super) fn set_time(&mut self, now: Time) {
+    pub(crate) fn set_time(&mut self, now: Time) {
         self.now = now;
         if let Some(journal) = &mut self.journal {
             journal.date(now);
@@ -56,7 +56,7 @@ impl Observer {
     }
 
     /// Notes something that the test does.
-    pub(super) fn note(&mut self, text: fmt::Arguments<'_>) {
+    pub(crate) fn note(&mut self, text: fmt::Arguments<'_>) {
         if let Some(journal) = &mut self.journal {
             let call = self.contract.call;
             journal.add(Event {
@@ -70,7 +70,7 @@ impl Observer {
     }
 
     /// Notes an effect of the present call.
-    pub(super) fn effect(&mut self, kind: EffectKind, text: fmt::Arguments<'_>) {
+    pub(crate) fn effect(&mut self, kind: EffectKind, text: fmt::Arguments<'_>) {
         if let Some(journal) = &mut self.journal
             && !self.is_twin
         {
@@ -81,30 +81,30 @@ impl Observer {
 
 /// A call of the code under test.
 #[derive(Clone, Copy)]
-pub(super) struct Call {
-    pub(super) node: NodeId,
+pub(crate) struct Call {
+    pub(crate) node: NodeId,
     /// The method, in words.
-    pub(super) method: &'static str,
+    pub(crate) method: &'static str,
     /// The virtual time of the event before the call.
-    pub(super) after: Time,
+    pub(crate) after: Time,
 }
 
 /// The call that has not returned yet. Another thread can ask for it.
 #[derive(Clone, Default)]
-pub(super) struct RunningCall(Arc<Mutex<Option<Call>>>);
+pub(crate) struct RunningCall(Arc<Mutex<Option<Call>>>);
 
 impl RunningCall {
-    pub(super) fn set(&self, call: Option<Call>) {
+    pub(crate) fn set(&self, call: Option<Call>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = call;
     }
 
-    pub(super) fn get(&self) -> Option<Call> {
+    pub(crate) fn get(&self) -> Option<Call> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Adds the `tracing` lines of a core to the journal. It ignores spans.
-pub(super) struct TracingLines;
+pub(crate) struct TracingLines;
 
 impl tracing::Subscriber for TracingLines {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {

@@ -15,7 +15,7 @@ use paxosrsm::consensus::{Role, Status};
 use protocol::{NodeId, Rng};
 use simulator::{DurationRange, Fault};
 
-use super::{
+use crate::{
     contract::Contract,
     group::{ALL, COMMAND, Group, List, Operation, Others, Setup, Stage, note, status},
 };
@@ -84,7 +84,7 @@ struct Adversary {
     connected: Vec<NodeId>,
 }
 
-pub(super) fn run(mut setup: Setup<'_>) -> Group {
+pub(crate) fn run(mut setup: Setup<'_>) -> Group {
     let mut rng = setup.rng.fork(1);
     let profile = &mut setup.plan.profile;
     profile.delay = DurationRange::new(Duration::from_micros(200), Duration::from_millis(2));

@@ -8,23 +8,23 @@ use bytes::Bytes;
 use paxosrsm::consensus::{Level, Output, RequestError, Role, Slot, Status};
 use protocol::{NodeId, Responder};
 
-use super::rules::{self, CallNumber, Failure};
+use crate::rules::{self, CallNumber, Failure};
 
 /// The byte that fills a large command after its name.
-pub(super) const PADDING: u8 = b'~';
+pub(crate) const PADDING: u8 = b'~';
 /// The most bytes of a command that are shown.
 const MAX_NAME_BYTES: usize = 16;
 /// The most commands of an entry that are shown.
 const MAX_NAMED_COMMANDS: usize = 4;
 
 /// Returns the name of a command or query, such as `c17`. The suite's commands are their own names.
-pub(super) fn name(command: &[u8]) -> String {
+pub(crate) fn name(command: &[u8]) -> String {
     let start = command.iter().take(MAX_NAME_BYTES).take_while(|byte| **byte != PADDING);
     command[..start.count()].escape_ascii().to_string()
 }
 
 /// Describes the commands of an entry: `[c17, c18]`.
-pub(super) fn names(commands: &[Bytes]) -> String {
+pub(crate) fn names(commands: &[Bytes]) -> String {
     let mut names: Vec<_> = commands.iter().take(MAX_NAMED_COMMANDS).map(|c| name(c)).collect();
     if commands.len() > MAX_NAMED_COMMANDS {
         names.push(format!("and {} more", commands.len() - MAX_NAMED_COMMANDS));
@@ -61,15 +61,15 @@ enum PendingKind {
 
 /// What the suite knows of a core since its start.
 #[derive(Default)]
-pub(super) struct Member {
-    pub(super) status: Status,
+pub(crate) struct Member {
+    pub(crate) status: Status,
     /// What `Consensus::leader` has returned.
-    pub(super) leader: Option<NodeId>,
+    pub(crate) leader: Option<NodeId>,
     /// The index of the next entry to output.
-    pub(super) next: Slot,
-    pub(super) has_membership: bool,
-    pub(super) is_paused: bool,
-    pub(super) latest_call: CallNumber,
+    pub(crate) next: Slot,
+    pub(crate) has_membership: bool,
+    pub(crate) is_paused: bool,
+    pub(crate) latest_call: CallNumber,
     started_in: CallNumber,
     /// The call in which it has won its latest election.
     won_in: Option<CallNumber>,
@@ -100,22 +100,22 @@ struct Refusal {
 
 /// An election that a member has won.
 #[derive(Clone, Copy)]
-pub(super) struct Election {
-    pub(super) node: NodeId,
-    pub(super) term: u64,
-    pub(super) call: CallNumber,
+pub(crate) struct Election {
+    pub(crate) node: NodeId,
+    pub(crate) term: u64,
+    pub(crate) call: CallNumber,
 }
 
 /// All that the cores of a run have been asked, and have answered.
 #[derive(Default)]
-pub(super) struct Contract {
+pub(crate) struct Contract {
     /// The present call.
-    pub(super) call: CallNumber,
+    pub(crate) call: CallNumber,
     /// The latest call of `propose` or `read`.
-    pub(super) latest_request: Option<CallNumber>,
+    pub(crate) latest_request: Option<CallNumber>,
     /// The members that are up.
-    pub(super) members: BTreeMap<NodeId, Member>,
-    pub(super) elections: Vec<Election>,
+    pub(crate) members: BTreeMap<NodeId, Member>,
+    pub(crate) elections: Vec<Election>,
     log: Vec<Entry>,
     /// The latest entry that has a command.
     last_command: Option<Slot>,
@@ -123,26 +123,26 @@ pub(super) struct Contract {
 }
 
 impl Contract {
-    pub(super) fn member(&mut self, node: NodeId) -> &mut Member {
+    pub(crate) fn member(&mut self, node: NodeId) -> &mut Member {
         self.members.get_mut(&node).expect("only a member that is up is called")
     }
 
     /// Returns the number of entries that any member has output.
-    pub(super) fn end(&self) -> Slot {
+    pub(crate) fn end(&self) -> Slot {
         Slot(self.log.len() as u64)
     }
 
     /// Returns whether all members have their membership. To found a group, a core may need all of them.
-    pub(super) fn is_founded(&self) -> bool {
+    pub(crate) fn is_founded(&self) -> bool {
         self.members.values().all(|member| member.has_membership)
     }
 
-    pub(super) fn on_start(&mut self, node: NodeId, applied: Slot) {
+    pub(crate) fn on_start(&mut self, node: NodeId, applied: Slot) {
         let member = Member { next: applied, started_in: self.call, ..Member::default() };
         self.members.insert(node, member);
     }
 
-    pub(super) fn on_propose(&mut self, node: NodeId, command: &Bytes, responder: &Responder) {
+    pub(crate) fn on_propose(&mut self, node: NodeId, command: &Bytes, responder: &Responder) {
         let call = self.call;
         self.latest_request = Some(call);
         self.proposals.insert(command.clone(), Proposal { call, committed: None, refusal: None });
@@ -150,7 +150,7 @@ impl Contract {
         self.member(node).pending.insert(ResponderId::of(responder), pending);
     }
 
-    pub(super) fn on_read(&mut self, node: NodeId, query: &Bytes, responder: &Responder) {
+    pub(crate) fn on_read(&mut self, node: NodeId, query: &Bytes, responder: &Responder) {
         self.latest_request = Some(self.call);
         let kind = PendingKind::Read(self.last_command);
         let pending = Pending { call: self.call, bytes: query.clone(), kind };
@@ -158,7 +158,7 @@ impl Contract {
     }
 
     /// Checks the status of `node` after a call.
-    pub(super) fn check_status(
+    pub(crate) fn check_status(
         &mut self,
         node: NodeId,
         status: Status,
@@ -189,7 +189,7 @@ impl Contract {
         }
     }
 
-    pub(super) fn check_output(&mut self, node: NodeId, output: &Output) -> Result<(), Failure> {
+    pub(crate) fn check_output(&mut self, node: NodeId, output: &Output) -> Result<(), Failure> {
         let result = match output {
             Output::Committed { index, commands, responders } => {
                 self.check_committed(node, *index, commands, responders)
@@ -209,7 +209,7 @@ impl Contract {
     }
 
     /// Checks that no member still holds a responder.
-    pub(super) fn check_all_answered(&self) -> Result<(), Failure> {
+    pub(crate) fn check_all_answered(&self) -> Result<(), Failure> {
         for (node, member) in &self.members {
             if let Some(pending) = member.pending.values().min_by_key(|pending| pending.call) {
                 let details = format!(
