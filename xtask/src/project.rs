@@ -8,7 +8,7 @@ mod judge;
 mod table;
 mod verdict;
 
-use std::{os::unix::process::CommandExt, path::PathBuf, process::Command, time::Duration};
+use std::{fs, os::unix::process::CommandExt, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use judge::Judge;
@@ -273,6 +273,10 @@ fn build_mine(workspace: &Workspace, project: &Project, binary: Binary) -> Resul
         project.name
     );
 
+    if binary == Binary::Judge {
+        check_judge_is_current(workspace, project)?;
+    }
+
     // Without the manifest's path, cargo would take the repository's if this one were missing.
     let mut command = cargo(&folder);
     command.args(["build", "--manifest-path", "Cargo.toml", "--bin", &binary.my_name(project)]);
@@ -281,6 +285,24 @@ fn build_mine(workspace: &Workspace, project: &Project, binary: Binary) -> Resul
         command.args(["--features", create::NODE_FEATURE]);
     }
     Ok(command)
+}
+
+/// Fails with the steps of the upgrade if the reader's judge calls the consensus suite by its path in 0.1.
+///
+/// The compiler's error would name no step, and the verdict would blame the design.
+fn check_judge_is_current(workspace: &Workspace, project: &Project) -> Result<()> {
+    let folder = project.my_folder();
+    let judge = format!("{folder}/src/bin/judge.rs");
+    // Cargo reports a missing file.
+    let source = fs::read_to_string(workspace.root.join(&judge)).unwrap_or_default();
+    ensure!(
+        !source.contains("layer_suites::judge_consensus"),
+        "no test has run, because the suite has moved to the crate `consensus-suite`; change two lines:\n\
+         1. In {judge}, write `consensus_suite::` instead of `layer_suites::`.\n\
+         2. In {folder}/Cargo.toml, replace the line of `layer-suites` with\n   \
+         consensus-suite = {{ path = \"../../crates/tools/consensus-suite\" }}"
+    );
+    Ok(())
 }
 
 /// Returns the command that builds a binary of the package with Synod's designs.

@@ -196,6 +196,25 @@ fn each_project_is_created_once_and_changes_no_other_file() -> Result<()> {
 }
 
 #[test]
+fn consensus_crate_of_0_1_is_told_the_lines_of_a_new_crate() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let workspace = copy_of_repository(folder.path().to_owned())?;
+    let project = PROJECTS.iter().find(|project| project.name == "consensus").unwrap();
+    create::create(&workspace, project)?;
+    build_mine(&workspace, project, Binary::Judge)?;
+
+    let mine = workspace.root.join(project.my_folder());
+    let judge = mine.join("src/bin/judge.rs");
+    fs::write(&judge, fs::read_to_string(&judge)?.replace("consensus_suite", "layer_suites"))?;
+    let error = build_mine(&workspace, project, Binary::Judge).unwrap_err().to_string();
+
+    let manifest = fs::read_to_string(mine.join("Cargo.toml"))?;
+    let dependency = manifest.lines().find(|line| line.starts_with("consensus-suite")).unwrap();
+    assert!(error.ends_with(dependency), "{error}");
+    Ok(())
+}
+
+#[test]
 #[ignore = "long"]
 fn created_starter_compiles_and_fails_the_first_stage() -> Result<()> {
     // The copy always has the same path, so a second run builds only the starter again.
