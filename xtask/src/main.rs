@@ -57,11 +57,12 @@ const BASE: [&str; 3] = ["protocol", "net", "table"];
 const STORE: [&str; 4] = ["datastore", "cluster", "gateway", "synod"];
 
 /// The crates in `crates/tools`.
-const TOOLS: [&str; 10] = [
+const TOOLS: [&str; 11] = [
     "simulator",
     "history-checker",
     "group-simulation",
     "consensus-suite",
+    "layer-simulations",
     "layer-suites",
     "process-cluster",
     "lab",

@@ -32,7 +32,8 @@ const PATH_VARIABLES: [&str; 3] = ["CARGO_MANIFEST_", "CARGO_BIN_EXE_", "CARGO_T
 const ARCHITECTURE: &str = "docs/layers/architecture.md";
 
 /// Crates that every crate may use in its tests.
-const TEST_TOOLS: [&str; 4] = ["simulator", "history-checker", "group-simulation", "layer-suites"];
+const TEST_TOOLS: [&str; 5] =
+    ["simulator", "history-checker", "group-simulation", "layer-simulations", "layer-suites"];
 
 /// Runs all checks and prints what they find. Returns false if they found anything.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {

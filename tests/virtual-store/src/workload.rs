@@ -11,7 +11,7 @@ use std::{
 use cluster::{Bytes, Client, Error, Expect, Expiry, Txn, Version, txn2pc};
 use futures_util::future::join_all;
 use history_checker::{Completion, Invocation, ReturnValue};
-use layer_suites::simulation::history::{
+use layer_simulations::history::{
     History, OperationMix, OperationResult, assert_appended_once, assert_linearizable,
     count_acknowledged,
 };

@@ -50,7 +50,7 @@ pub(super) struct Side {
 pub(super) const ROUNDS: &str = "--rounds";
 /// The flag for a side that a grid leaves out.
 pub(super) const WITHOUT: &str = "--without";
-/// The arguments of a side that runs the example `scale` of `layer-suites` instead of the topic's program.
+/// The arguments of a side that runs the example `scale` of `layer-simulations` instead of the topic's program.
 pub(super) const SIMULATION: &str = "simulation";
 /// A program of `tests/swaps`. A side whose arguments are this name and a consensus core runs `bench` on that core.
 pub(super) const EITHER_CORE: &str = "paxos-or-raft";

@@ -14,6 +14,9 @@ use crate::{
 /// The features that a release binary must not have.
 const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
 
+/// The crates whose features differ on purpose: they leave out the layers above the tested one.
+const PER_LAYER: [&str; 2] = ["layer-simulations ", "layer-suites "];
+
 /// The name and version of each crate in a build, and its features. A crate that macros use too may
 /// appear twice.
 type Build = BTreeSet<(String, String)>;
@@ -47,8 +50,7 @@ fn resolve(root: &Path, selection: &str) -> Result<Build> {
 
 fn parse(tree: &str) -> Build {
     let crates = tree.lines().filter_map(|line| line.trim_end_matches(" (*)").split_once('|'));
-    // The features of layer-suites differ on purpose: they leave out the layers above the tested one.
-    let crates = crates.filter(|(name, _)| !name.starts_with("layer-suites "));
+    let crates = crates.filter(|(name, _)| !PER_LAYER.iter().any(|tool| name.starts_with(tool)));
     crates.map(|(name, features)| (name.to_owned(), features.to_owned())).collect()
 }
 

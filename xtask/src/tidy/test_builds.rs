@@ -1,6 +1,6 @@
 //! Checks that the tests of a layer build no crate above or beside it.
 //!
-//! The manifests do not show this, because it depends on the features of `layer-suites`.
+//! The manifests do not show this, because it depends on the features of `layer-simulations` and `layer-suites`.
 
 use std::{collections::BTreeSet, path::Path};
 

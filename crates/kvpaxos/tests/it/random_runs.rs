@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use group_simulation::{GroupParams, with_drift};
-use layer_suites::simulation::{
+use layer_simulations::{
     kv::{
         Params,
         random_run::{run_kv, setup},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use group_simulation::GroupParams;
-use layer_suites::simulation::{
+use layer_simulations::{
     locks::Params, random_runs, sim_cluster::StoreParams, workload::WorkloadParams,
 };
 use protocol::Rng;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use layer_suites::simulation::{
+use layer_simulations::{
     pb::{Params, params::random_plan, random_run::run_pb},
     random_runs::{run, run_seeds},
     sim_cluster::scenario,

@@ -1,4 +1,4 @@
-//! Simulations of the whole store that follow a script; see `layer_suites::simulation::scenarios`.
+//! Simulations of the whole store that follow a script; see `layer_simulations::scenarios`.
 
 mod basics;
 mod faults;

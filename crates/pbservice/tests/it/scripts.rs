@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, error::Error, time::Duration};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
-use layer_suites::simulation::pb::Node;
+use layer_simulations::pb::Node;
 use pbservice::{
     Config, ForwardAck, ForwardBatch, ForwardError, Ignored, OpNum, Reply, Request, SessionId,
     StreamItem,

@@ -5,15 +5,15 @@ use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::MAX_VALUE;
-use paxosrsm::{ClientId, Codec, RequestError, clerk::AttemptResult};
-use protocol::NodeId;
-use shardmaster::{GroupIdentity, Members, ShardId};
-
-use layer_suites::direct::{
+use layer_simulations::direct::{
     IDENTITY,
     clerk::{clerk, expect_send, first_map, replied, second_map},
     members,
 };
+use paxosrsm::{ClientId, Codec, RequestError, clerk::AttemptResult};
+use protocol::NodeId;
+use shardmaster::{GroupIdentity, Members, ShardId};
+
 use shardkv::{
     ConfigNum, Get, Gid, Query, QueryResult, Response, SeqNum, WriteRequest, WrongGroup,
     clerk::{Attempt, Clerk, RefusalReason, Step},

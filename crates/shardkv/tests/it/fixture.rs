@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 pub use kvpaxos::Command as Op;
-pub use layer_suites::direct::pending_migrations;
+pub use layer_simulations::direct::pending_migrations;
 use paxosrsm::{ClientId, SeqNum, StateMachine};
 use shardkv::{
     Command, Group, Query, QueryResult, Response, Version, WriteRequest,
@@ -11,7 +11,7 @@ use shardkv::{
 use shardmaster::ExpiredClients;
 pub use simulator::b;
 
-pub type Harness = layer_suites::direct::Harness<Group>;
+pub type Harness = layer_simulations::direct::Harness<Group>;
 
 pub fn id(client: u64, seq: u64) -> RequestId {
     RequestId { client: ClientId::lowest(client), seq: SeqNum(seq) }

@@ -3,11 +3,11 @@
 //! Many samples use the number 300, because its encoding takes more than one byte.
 
 use bytes::Bytes;
+use layer_simulations::direct::{add_messages, members};
 use paxosrsm::{ClientId, SeqNum, StateMachine, conformance, memory::Space};
 use simulator::Golden;
 use table::{Change, Entry, Timestamp, Write};
 
-use layer_suites::{add_messages, direct::members};
 use shardkv::{
     CloseRequest, Command, ConfigNum, FrozenCopy, Gid, GroupOverview, GroupStats, IncomingShard,
     MigratorCommand, PendingMigrations, Query, QueryResult, Response, ShardId, Version, WrongGroup,

@@ -1,6 +1,6 @@
 //! Handing a shard over when its new owner dies, or when a group is replaced.
 
-use layer_suites::direct::{joining, members};
+use layer_simulations::direct::{joining, members};
 use paxosrsm::{StateMachine, memory::Space};
 use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup, Members};

@@ -5,7 +5,7 @@
 use std::assert_matches;
 
 use bytes::Bytes;
-use layer_suites::direct::joining;
+use layer_simulations::direct::joining;
 use paxosrsm::{ClientId, SeqNum, StateMachine, memory::Overhead, state_machine::encode};
 use serde::{Deserialize, Serialize};
 use shardkv::{

@@ -1,6 +1,6 @@
 //! Groups that are declared lost, and old copies of groups. A key's first digit is its shard.
 
-use layer_suites::direct::{drive, joining, trace::describe_group, value};
+use layer_simulations::direct::{drive, joining, trace::describe_group, value};
 use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardkv::{

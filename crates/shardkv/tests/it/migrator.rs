@@ -2,10 +2,10 @@
 
 use std::{assert_matches, collections::BTreeMap};
 
+use layer_simulations::direct::{IDENTITY, members};
 use protocol::Time;
 use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
-use layer_suites::direct::{IDENTITY, members};
 use shardkv::task::{CallId, Task};
 use shardkv::{
     Command, ConfigNum, FrozenCopy, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query,

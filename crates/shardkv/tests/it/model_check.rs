@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use layer_suites::direct::{
+use layer_simulations::direct::{
     drive, joining,
     trace::{describe_command, describe_group},
 };

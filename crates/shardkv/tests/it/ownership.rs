@@ -4,7 +4,7 @@
 
 use std::assert_matches;
 
-use layer_suites::direct::{drive, joining};
+use layer_simulations::direct::{drive, joining};
 use paxosrsm::StateMachine;
 use shardkv::{
     Command, ConfigNum, FrozenCopy, Gid, Group, IncomingShard, MigratorCommand, PendingMigrations,

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, error::Error};
 
 use goldenscript::{Command as Line, Runner};
-use layer_suites::direct::joining;
+use layer_simulations::direct::joining;
 use paxosrsm::Service;
 use protocol::Time;
 use shardkv::{

@@ -6,11 +6,11 @@ use std::assert_matches;
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
+use layer_simulations::direct::{FetchedChunk, Restarts, joining, trace::describe_command};
 use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardmaster::Change;
 
-use layer_suites::direct::{FetchedChunk, Restarts, joining, trace::describe_command};
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     Version, WrongGroup,
@@ -68,7 +68,9 @@ impl Writers {
 
 fn random_migration(seed: u64, restarts: Restarts) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    layer_suites::direct::random_migration(seed, restarts, move |harness| writers.write(harness))
+    layer_simulations::direct::random_migration(seed, restarts, move |harness| {
+        writers.write(harness)
+    })
 }
 
 #[test]

@@ -7,17 +7,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use group_simulation::GroupParams;
 use history_checker::{Invocation, Linearizability};
-use layer_suites::{
+use layer_simulations::{
     Layer::{Shardkv, Txn2pc},
-    simulation::{
-        kv::{self, KvStore, present::proposal, script::KvCluster},
-        locks::{self, LockService},
-        pb::{self, PbStore, PrimaryBackup, script::PbCluster},
-        present::{Groups, client_name},
-        replacements::{STEP_INTERVAL, replace},
-        sim_cluster::{SimCluster, SimStore, append, get, put},
-        workload::WorkloadParams,
-    },
+    kv::{self, KvStore, present::proposal, script::KvCluster},
+    locks::{self, LockService},
+    pb::{self, PbStore, PrimaryBackup, script::PbCluster},
+    present::{Groups, client_name},
+    replacements::{STEP_INTERVAL, replace},
+    sim_cluster::{SimCluster, SimStore, append, get, put},
+    workload::WorkloadParams,
 };
 use paxosrsm::message::Request;
 use protocol::{NodeId, Time};
@@ -363,7 +361,7 @@ impl Layer for Locks {
         name: &str,
         arguments: &mut Arguments<'_>,
     ) -> Result<Option<String>> {
-        // `layer_suites::simulation::locks` says what these operations stand for.
+        // `layer_simulations::locks` says what these operations stand for.
         let parse: fn(&mut Arguments<'_>) -> Result<Invocation> = match name {
             "acquire" => |rest| match (rest.text("a lock")?, rest.0.next_pos()) {
                 (lock, None | Some("X")) => Ok(put(lock, "")),

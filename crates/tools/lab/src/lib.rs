@@ -1,6 +1,6 @@
 //! Shows the layers at work in the simulator, in a browser. `cargo xtask lab` starts it.
 //!
-//! A [`Run`] is a list of commands for one of the simulations in [`layer_suites::simulation`]. It yields
+//! A [`Run`] is a list of commands for one of the simulations in [`layer_simulations`]. It yields
 //! a [`Frame`] for each event: the whole state, and a sentence. The page only draws frames. To go on
 //! from an earlier frame, it sends the commands up to that frame, which are then run again.
 //!
@@ -15,7 +15,7 @@
 //! # Where to start reading
 //!
 //! `run.rs` for the text of a run, `session.rs` for its events, and `layers.rs` for the commands of
-//! each layer. The sentences come from [`layer_suites::simulation::present`]. `docs/guides/lab.md` is the guide.
+//! each layer. The sentences come from [`layer_simulations::present`]. `docs/guides/lab.md` is the guide.
 
 mod arguments;
 mod catalog;

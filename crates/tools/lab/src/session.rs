@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use layer_suites::simulation::sim_cluster::{SimCluster, SimStore};
+use layer_simulations::sim_cluster::{SimCluster, SimStore};
 use protocol::{NodeId, Time};
 use serde::Serialize;
 use simulator::{

@@ -4,7 +4,7 @@
 
 use std::assert_matches;
 
-use layer_suites::direct::clerk::{clerk, expect_send, first_map, replied, second_map};
+use layer_simulations::direct::clerk::{clerk, expect_send, first_map, replied, second_map};
 use paxosrsm::{Codec, RequestError, clerk::AttemptResult};
 use shardkv::{
     ClientId, ConfigNum, Gid, WrongGroup,

@@ -1,6 +1,6 @@
 //! The rules by which a coordinator and a resolver decide, with the replies of two shards given.
 
-use layer_suites::direct::{clerk::first_map, describe_request, describe_result, shards_of};
+use layer_simulations::direct::{clerk::first_map, describe_request, describe_result, shards_of};
 use protocol::Time;
 use shardkv::task::{Input, Task};
 use txn2pc::{

@@ -10,7 +10,7 @@ use txn2pc::{
     StartTimestamp, TxnId, Version, layer::Outcome,
 };
 
-pub type Harness = layer_suites::direct::Harness<Participant>;
+pub type Harness = layer_simulations::direct::Harness<Participant>;
 
 pub const fn id(client: u64, seq: u64) -> TxnId {
     TxnId { client: ClientId::lowest(client), seq: SeqNum(seq) }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use layer_suites::{add_messages, direct::pending_migrations};
+use layer_simulations::direct::{add_messages, pending_migrations};
 use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{
     ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup,

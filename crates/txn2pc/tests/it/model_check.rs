@@ -1,10 +1,10 @@
-//! Model check of one transaction over two groups. [`layer_suites::direct::txn_model`] has the model.
+//! Model check of one transaction over two groups. [`layer_simulations::direct::txn_model`] has the model.
 
-use layer_suites::direct::txn_model::Limits;
+use layer_simulations::direct::txn_model::Limits;
 use simulator::explore;
 use txn2pc::{AckAt, Participant};
 
-type World = layer_suites::direct::txn_model::World<Participant>;
+type World = layer_simulations::direct::txn_model::World<Participant>;
 
 /// Searches all schedules within `limits`. Some must commit, and some must abort.
 fn search(ack_at: AckAt, limits: Limits) {

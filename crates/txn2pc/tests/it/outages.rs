@@ -4,10 +4,8 @@
 use std::assert_matches;
 
 use futures_util::FutureExt;
-use layer_suites::{
-    Layer, TestCluster,
-    direct::{deliver, shards_of},
-};
+use layer_simulations::direct::{deliver, shards_of};
+use layer_suites::{Layer, TestCluster};
 use paxosrsm::StateMachine;
 use shardkv::{
     ClientId, Gid,

@@ -3,19 +3,17 @@
 use std::time::Duration;
 
 use group_simulation::{GroupParams, with_drift};
-use layer_suites::{
+use layer_simulations::{
     Layer,
-    simulation::{
-        random_runs::{run, run_seeds},
-        replacements,
-        shard::{
-            Params,
-            params::random_plan,
-            random_run::{run_outage, run_transactions},
-        },
-        sim_cluster::scenario,
-        slow_hardware::{self, workload},
+    random_runs::{run, run_seeds},
+    replacements,
+    shard::{
+        Params,
+        params::random_plan,
+        random_run::{run_outage, run_transactions},
     },
+    sim_cluster::scenario,
+    slow_hardware::{self, workload},
 };
 
 /// The rare states that `cargo xtask soak` must reach, as labels of code probes.

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, error::Error};
 
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command as Line, Runner};
-use layer_suites::direct::{describe_request, describe_result, shards_of};
+use layer_simulations::direct::{describe_request, describe_result, shards_of};
 use paxosrsm::StateMachine;
 use shardkv::Gid;
 use shardmaster::Change;

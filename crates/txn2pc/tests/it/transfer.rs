@@ -3,7 +3,7 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
-use layer_suites::direct::{FetchedChunk, Restarts};
+use layer_simulations::direct::{FetchedChunk, Restarts};
 use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
 use shardkv::{
@@ -99,7 +99,9 @@ impl Writers {
 
 fn random_migration(seed: u64, restarts: Restarts) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    layer_suites::direct::random_migration(seed, restarts, move |harness| writers.write(harness))
+    layer_simulations::direct::random_migration(seed, restarts, move |harness| {
+        writers.write(harness)
+    })
 }
 
 #[test]

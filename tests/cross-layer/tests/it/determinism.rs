@@ -1,6 +1,6 @@
 //! A seed determines every event of a simulation.
 
-use layer_suites::simulation::{
+use layer_simulations::{
     kv::random_run::run_kv,
     pb::random_run::run_pb,
     shard::random_run::{run_shards, run_transactions},

@@ -7,7 +7,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use group_simulation::consensus::Protocol;
-use layer_suites::simulation::{
+use layer_simulations::{
     kv::{self, KvStore},
     random_runs,
     sim_cluster::StoreParams,

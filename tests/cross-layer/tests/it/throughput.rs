@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use layer_suites::simulation::shard::throughput::{Benchmark, TxnMix};
+use layer_simulations::shard::throughput::{Benchmark, TxnMix};
 
 /// Returns the rate, and how busy the busiest CPU and the busiest link were, in percent.
 fn simulate(groups: u32, bandwidth: u64, duration: Duration) -> [f64; 3] {

@@ -4,7 +4,7 @@ use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::Command;
-use layer_suites::simulation::{
+use layer_simulations::{
     kv::{
         replay,
         script::{KvCluster, kv_replicas},

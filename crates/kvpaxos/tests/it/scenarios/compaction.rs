@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use history_checker::Invocation;
-use layer_suites::simulation::{
+use layer_simulations::{
     kv::{Params, script::KvCluster},
     scenarios::NO_LOSS,
     sim_cluster::{append, count_tokens, put, scenario},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use layer_suites::simulation::{
+use layer_simulations::{
     kv::{
         Params,
         script::{KvCluster, kv_replicas},

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use layer_suites::simulation::{
+use layer_simulations::{
     pb::{
         Params,
         script::{PbCluster, pb_pair, pb_servers},

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use layer_suites::simulation::{
+use layer_simulations::{
     pb::{
         Params,
         script::{PbCluster, pb_pair},

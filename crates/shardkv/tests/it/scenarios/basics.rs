@@ -6,17 +6,15 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use history_checker::Completion;
-use layer_suites::{
+use layer_simulations::{
     Layer,
-    simulation::{
-        scenarios::{NO_LOSS, scenario_on},
-        shard::{
-            Params,
-            admin::IDENTITY,
-            script::{KEYS, ShardedCluster, keys, serving_groups, unjoined_groups},
-        },
-        sim_cluster::{append, get, put, scenario},
+    scenarios::{NO_LOSS, scenario_on},
+    shard::{
+        Params,
+        admin::IDENTITY,
+        script::{KEYS, ShardedCluster, keys, serving_groups, unjoined_groups},
     },
+    sim_cluster::{append, get, put, scenario},
 };
 use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::{Change, Command, GroupReport, ShardId, ShardMap};

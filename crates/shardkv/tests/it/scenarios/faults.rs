@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use history_checker::{Completion, Invocation, Operation};
-use layer_suites::simulation::{
+use layer_simulations::{
     scenarios::{NO_LOSS, scenario_on},
     shard::{
         Params,

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use layer_suites::simulation::{
+use layer_simulations::{
     scenarios::{NO_LOSS, scenario_on},
     shard::{
         Params,

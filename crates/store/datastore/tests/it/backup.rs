@@ -8,7 +8,7 @@ use datastore::{
         BackupCommand, BackupDriver, BackupFailed, BackupId, BackupReply, IMAGE_IDLE_TIMEOUT,
     },
 };
-use layer_suites::direct::deliver_backup;
+use layer_simulations::direct::deliver_backup;
 use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
 use protocol::Time;
 use shardkv::{Gid, ShardId};
@@ -161,7 +161,7 @@ fn frozen_copy_counts_only_while_its_new_owner_waits_for_it() {
     let mut harness = Harness::new(2, &[1, 2]);
     put(harness.group(1), 1, "0a", "old");
     put(harness.group(2), 1, "1a", "v");
-    harness.change(layer_suites::direct::joining(&[3]));
+    harness.change(layer_simulations::direct::joining(&[3]));
     harness.finish_migrations();
     harness.assign(0, 3);
     let config = harness.master.latest().num;

@@ -5,7 +5,7 @@ use std::{assert_matches, time::Duration};
 use datastore::{
     Command, Expiry, Query, QueryResult, Store, Timestamp, internals::MAX_KEYS_PER_TICK,
 };
-use layer_suites::direct::value;
+use layer_simulations::direct::value;
 use paxosrsm::{
     Codec, StateMachine,
     message::Request,

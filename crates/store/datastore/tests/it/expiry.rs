@@ -3,7 +3,7 @@
 use std::{assert_matches, time::Duration};
 
 use datastore::{Command, Expiry, Response, Store, Timestamp, internals::MAX_KEYS_PER_TICK};
-use layer_suites::direct::value;
+use layer_simulations::direct::value;
 use paxosrsm::{
     StateMachine,
     scheduler::{Action, Event, Pending},

@@ -17,7 +17,7 @@ use shardkv::{ConfigNum, MigratorCommand, ShardId, WriteRequest};
 use simulator::{Driver, b};
 use txn2pc::{Decision, MiniTransaction, Op, StartTimestamp, TxnId, layer::Outcome};
 
-pub type Harness = layer_suites::direct::Harness<Store>;
+pub type Harness = layer_simulations::direct::Harness<Store>;
 
 /// The participants of every prepared transaction.
 const PARTICIPANTS: [ShardId; 2] = [ShardId(0), ShardId(1)];

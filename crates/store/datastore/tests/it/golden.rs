@@ -12,7 +12,7 @@ use datastore::{
     },
     watch::{Changes, ChangesQuery},
 };
-use layer_suites::add_messages;
+use layer_simulations::direct::add_messages;
 use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup, transfer::TransferCursor};
 use simulator::{Golden, b};

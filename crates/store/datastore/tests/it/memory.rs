@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use datastore::{Command, Expiry, Store};
-use layer_suites::simulation::{
+use layer_simulations::{
     random_runs::{run, run_seeds},
     shard::{
         Params,

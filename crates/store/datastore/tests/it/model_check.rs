@@ -11,7 +11,7 @@ use datastore::{
     Command, Response, Store,
     internals::{BackupCommand, BackupDriver, BackupId, BackupReply, BackupRequest},
 };
-use layer_suites::direct::{
+use layer_simulations::direct::{
     deliver_backup,
     txn_model::{Action, KEYS, Limits, World, group_of},
 };

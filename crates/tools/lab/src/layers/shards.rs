@@ -1,16 +1,13 @@
 //! The simulation of the sharded store, with single keys or with transactions.
 
 use anyhow::{Result, bail, ensure};
-use layer_suites::{
+use layer_simulations::{
     Layer::Txn2pc,
-    simulation::{
-        present::{Groups, client_name},
-        shard::{
-            self, ShardedStore, admin::join_change, node::Machine, script::ShardedCluster,
-            txn_script,
-        },
-        sim_cluster::{get, put},
+    present::{Groups, client_name},
+    shard::{
+        self, ShardedStore, admin::join_change, node::Machine, script::ShardedCluster, txn_script,
     },
+    sim_cluster::{get, put},
 };
 use protocol::Gid;
 use shardkv::ShardId;
@@ -51,7 +48,7 @@ struct Coordinator {
 impl Shards {
     pub(super) fn start(
         Setup { plan, group, workload, clients }: Setup,
-        layer: layer_suites::Layer,
+        layer: layer_simulations::Layer,
         arguments: &mut Arguments<'_>,
     ) -> Result<Session<Self>> {
         let groups = if layer == Txn2pc { None } else { arguments.option("groups", 2..=3)? };

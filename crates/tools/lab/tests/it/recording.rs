@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use lab::Assets;
-use layer_suites::simulation::{
+use layer_simulations::{
     kv::{random_run::run_kv, script::KvCluster},
     pb::random_run::run_pb,
     shard::random_run::run_transactions,

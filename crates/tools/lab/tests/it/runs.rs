@@ -3,7 +3,7 @@
 use std::{fs, path::Path, sync::LazyLock};
 
 use lab::{Frame, Run, Script};
-use layer_suites::simulation::present::rules;
+use layer_simulations::present::rules;
 use serde_json::{Value, json};
 
 /// Asserts that a script keeps all invariants, and then that it has its recorded output.

@@ -5,16 +5,14 @@
 
 use std::time::Duration;
 
-use layer_suites::{
+use layer_simulations::{
     Layer,
-    simulation::{
-        scenarios::{NO_LOSS, scenario_on},
-        shard::{
-            script::{KEYS, ShardedCluster, keys, serving_groups},
-            txn_script::{Value, append_op, put_op, txn_of},
-        },
-        sim_cluster::{put, scenario},
+    scenarios::{NO_LOSS, scenario_on},
+    shard::{
+        script::{KEYS, ShardedCluster, keys, serving_groups},
+        txn_script::{Value, append_op, put_op, txn_of},
     },
+    sim_cluster::{put, scenario},
 };
 use protocol::{NodeId, Rng, Time};
 use simulator::{Fault, assert_choice};

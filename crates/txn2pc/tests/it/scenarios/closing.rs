@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use layer_suites::simulation::{
+use layer_simulations::{
     shard::{node::Machine, script::ShardedCluster},
     sim_cluster::scenario,
 };

@@ -6,17 +6,15 @@
 use std::time::Duration;
 
 use history_checker::Invocation;
-use layer_suites::{
+use layer_simulations::{
     Layer,
-    simulation::{
-        scenarios::{NO_LOSS, scenario_on},
-        shard::{
-            node::Machine,
-            script::{ShardedCluster, serving_groups},
-            txn_script::{put_op, txn_of},
-        },
-        sim_cluster::{get, put, scenario},
+    scenarios::{NO_LOSS, scenario_on},
+    shard::{
+        node::Machine,
+        script::{ShardedCluster, serving_groups},
+        txn_script::{put_op, txn_of},
     },
+    sim_cluster::{get, put, scenario},
 };
 use protocol::NodeId;
 use simulator::Fault;

@@ -4,13 +4,11 @@
 
 use std::{assert_matches, time::Duration};
 
-use layer_suites::{
+use layer_simulations::{
     Layer,
-    simulation::{
-        scenarios::NO_LOSS,
-        shard::{Params, script::ShardedCluster},
-        sim_cluster::scenario,
-    },
+    scenarios::NO_LOSS,
+    shard::{Params, script::ShardedCluster},
+    sim_cluster::scenario,
 };
 use shardkv::{ClientId, SeqNum};
 use simulator::b;
