@@ -248,7 +248,8 @@
 //! ```
 //! # use paxos::{Applied, SnapshotFile};
 //! # let dir = tempfile::tempdir()?;
-//! # let (old_path, new_path) = (dir.path().join("old"), dir.path().join("new"));
+//! # let old_path = dir.path().join("old");
+//! # let new_path = dir.path().join("new");
 //! # SnapshotFile::open(&old_path)?.write(Applied { index: 700, ..Applied::NOTHING }, |file| file.write_all(b"state"))?;
 //! let old_snapshots = SnapshotFile::open(old_path)?;
 //! let (applied, mut state) = old_snapshots.read()?.expect("an intact snapshot");
