@@ -17,6 +17,7 @@ mod parallel;
 mod process;
 mod programs;
 mod project;
+mod project_table;
 mod quotes;
 mod replay;
 mod test_all;
@@ -80,7 +81,7 @@ fn crate_folder(package: &str) -> String {
     } else if TOOLS.contains(&package) {
         format!("crates/tools/{package}")
     } else if let Some(name) = package.strip_prefix("project-") {
-        format!("{}/{name}", project::SOLUTIONS)
+        format!("{}/{name}", project_table::SOLUTIONS)
     } else {
         format!("crates/{package}")
     }

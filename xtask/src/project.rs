@@ -5,7 +5,6 @@
 
 mod create;
 mod judge;
-mod table;
 mod verdict;
 
 use std::{fs, os::unix::process::CommandExt, path::PathBuf, process::Command, time::Duration};
@@ -13,23 +12,16 @@ use std::{fs, os::unix::process::CommandExt, path::PathBuf, process::Command, ti
 use anyhow::{Context, Result, ensure};
 use judge::Judge;
 use serde_json::Value;
-pub(crate) use table::PROJECTS;
-use table::Project;
 
 use crate::{
     Workspace, exercise,
     process::{cargo, catch_interrupt},
     programs::{self, Warnings},
+    project_table::{PROJECTS, Project},
     test_layer::report::{Format, Report, Verdict},
 };
 
-/// The folder of the reader's crates.
-const MY_PROJECTS: &str = "my-projects";
-
-/// The folder of the packages with the solutions, which a handout lacks.
-pub(crate) const SOLUTIONS: &str = "tests/projects";
-
-/// The environment variable from which the binaries of those packages take their design.
+/// The environment variable from which the binaries of the solutions take their design.
 const DESIGN_VARIABLE: &str = "DESIGN";
 
 /// The arguments of `cargo xtask project`.

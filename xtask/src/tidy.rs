@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::{
-    Workspace, crate_folder, exercise, figures, programs::LONG, project::SOLUTIONS,
+    Workspace, crate_folder, exercise, figures, programs::LONG, project_table::SOLUTIONS,
     test_layer::judged_crates, tree::read_tree,
 };
 

@@ -10,7 +10,7 @@ use super::{Exercise, MANIFEST, write_files};
 use crate::{
     Workspace, mutants,
     process::stdout,
-    project::{PROJECTS, SOLUTIONS},
+    project_table::{PROJECTS, SOLUTIONS},
     quotes::{self, Excerpt},
     tree::{Tree, read_tree, text},
 };

@@ -8,13 +8,11 @@ use std::fs;
 use anyhow::{Context, Result};
 use toml::{Table, Value};
 
-use super::{
-    Binary, MY_PROJECTS,
-    table::{Dependency, Project},
-};
+use super::Binary;
 use crate::{
     Workspace,
     process::{cargo, stdout},
+    project_table::{Dependency, MY_PROJECTS, Project},
     tree::{Tree, write_tree},
 };
 

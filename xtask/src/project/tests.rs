@@ -6,7 +6,10 @@ use clap::Parser;
 use serde_json::json;
 
 use super::*;
-use crate::tree::{read_tree, write_tree};
+use crate::{
+    project_table::MY_PROJECTS,
+    tree::{read_tree, write_tree},
+};
 
 /// What the judge does for each test. `$2` is the seed.
 const TESTS: &str = r#"

@@ -1,38 +1,42 @@
 //! The five projects, and what the reader's crate for each of them consists of.
 
-use super::MY_PROJECTS;
+/// The folder of the reader's crates.
+pub(crate) const MY_PROJECTS: &str = "my-projects";
+
+/// The folder of the packages with the solutions, which a handout lacks.
+pub(crate) const SOLUTIONS: &str = "tests/projects";
 
 /// One project.
 #[derive(Debug)]
 pub(crate) struct Project {
     pub(crate) name: &'static str,
     /// The last chapter of the book that the project needs.
-    pub(super) chapter: &'static str,
+    pub(crate) chapter: &'static str,
     /// What the reader builds.
-    pub(super) summary: &'static str,
+    pub(crate) summary: &'static str,
     /// The given layers that the stages run, directly or not. Their exercises must be written.
-    pub(super) runs_on: &'static [&'static str],
+    pub(crate) runs_on: &'static [&'static str],
     /// Synod's crates that the reader's crate uses.
-    pub(super) crates: &'static [Dependency],
+    pub(crate) crates: &'static [Dependency],
     /// The libraries from the registry that it starts with.
-    pub(super) libraries: &'static [Dependency],
+    pub(crate) libraries: &'static [Dependency],
     /// The crates that only the node uses. They are optional, so that a verdict does not build them.
-    pub(super) node_dependencies: &'static [Dependency],
+    pub(crate) node_dependencies: &'static [Dependency],
     /// The body of the judge's `main`, which returns an `ExitCode`.
-    pub(super) judge_main: &'static str,
+    pub(crate) judge_main: &'static str,
     /// The body of the node's `main`, which returns an `ExitCode`.
-    pub(super) node_main: &'static str,
+    pub(crate) node_main: &'static str,
     /// The node's arguments, unless `--run` is given others.
-    pub(super) node_arguments: &'static [&'static str],
+    pub(crate) node_arguments: &'static [&'static str],
 }
 
 /// A dependency, whose version or path is that in the repository's `Cargo.toml`.
 #[derive(Debug)]
-pub(super) struct Dependency {
-    pub(super) name: &'static str,
-    pub(super) features: &'static [&'static str],
+pub(crate) struct Dependency {
+    pub(crate) name: &'static str,
+    pub(crate) features: &'static [&'static str],
     /// Whether it keeps its default features, unless the repository turns them off.
-    pub(super) has_default_features: bool,
+    pub(crate) has_default_features: bool,
 }
 
 const fn plain(name: &'static str) -> Dependency {
@@ -145,20 +149,20 @@ impl Project {
     }
 
     /// Returns the name of the reader's package.
-    pub(super) fn my_package(&self) -> String {
+    pub(crate) fn my_package(&self) -> String {
         format!("my-{}", self.name)
     }
 
     /// Returns the folder of the reader's package, as a path in the repository.
-    pub(super) fn my_folder(&self) -> String {
+    pub(crate) fn my_folder(&self) -> String {
         format!("{MY_PROJECTS}/{}", self.name)
     }
 
-    pub(super) fn page(&self) -> String {
+    pub(crate) fn page(&self) -> String {
         format!("docs/projects/{}.md", self.name)
     }
 
-    pub(super) fn starter(&self) -> String {
+    pub(crate) fn starter(&self) -> String {
         format!("crates/tools/project/starters/{}.rs", self.name)
     }
 }
