@@ -10,9 +10,8 @@ use serde::Serialize;
 
 use crate::{
     depth::Depth,
-    mutants,
     process::{ProcessOutput, run_with_timeout, with_cpu_limit},
-    programs::Program,
+    programs::{MUTANT_VARIABLE, Program},
 };
 
 // What `simulator` prints at the start of a line.
@@ -89,7 +88,7 @@ impl<'a> TestRun<'a> {
         }
         match self.mutant {
             // A golden script catches some mutants.
-            Some(name) => command.env(mutants::ENV_VAR, name),
+            Some(name) => command.env(MUTANT_VARIABLE, name),
             None => command.env("SYNOD_OTHER_CHOICES", "1"),
         };
         command

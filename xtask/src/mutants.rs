@@ -13,7 +13,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-pub(crate) use entry::ENV_VAR;
 use entry::{LAB_PACKAGE, Mutant};
 use serde_json::{Value, json};
 
@@ -22,7 +21,7 @@ use crate::{
     failure::TestRun,
     parallel::{self, Threads},
     process::{ProcessOutput, run_inherited, run_with_timeout},
-    programs::{self, Program, Warnings},
+    programs::{self, MUTANT_VARIABLE, Program, Warnings},
     tree::{Tree, read_tree, text, write_tree},
 };
 
@@ -108,7 +107,9 @@ fn print_failure(programs: &[Program], mutant: &Mutant) -> Result<()> {
     Ok(())
 }
 
-/// Builds the test programs of the package that catches the mutant `name`. [`ENV_VAR`] enables it.
+/// Builds the test programs of the package that catches the mutant `name`.
+///
+/// [`MUTANT_VARIABLE`] enables the mutant.
 pub(crate) fn build_one(workspace: &Workspace, name: &str) -> Result<Vec<Program>> {
     let (tree, all) = load(workspace)?;
     let selected = select(&all, Some(name))?;
@@ -259,14 +260,15 @@ fn test_command(programs: &[Program], mutant: &Mutant) -> Result<Command> {
 }
 
 fn check_passes(programs: &[Program], mutant: &Mutant) -> Result<()> {
-    let output = run_with_timeout(test_command(programs, mutant)?.env_remove(ENV_VAR), TIMEOUT)?;
+    let output =
+        run_with_timeout(test_command(programs, mutant)?.env_remove(MUTANT_VARIABLE), TIMEOUT)?;
     ensure!(output.succeeded(), "{} fails without a mutant:\n{}", mutant.caught_by, tail(&output));
     Ok(())
 }
 
 fn check_fails(programs: &[Program], mutant: &Mutant) -> Result<ProcessOutput> {
     let mut command = test_command(programs, mutant)?;
-    let output = run_with_timeout(command.env(ENV_VAR, &mutant.name), TIMEOUT)?;
+    let output = run_with_timeout(command.env(MUTANT_VARIABLE, &mutant.name), TIMEOUT)?;
     ensure!(output.status.is_some(), "{} ran longer than {TIMEOUT:?}", mutant.caught_by);
     ensure!(!output.succeeded(), "{} does not catch it", mutant.caught_by);
     Ok(output)

@@ -24,6 +24,10 @@ pub(crate) const TIMING_PREFIX: &str = "timing_";
 /// The reason in `#[ignore = "long"]`, which leaves a test to `test-all --long`.
 pub(crate) const LONG: &str = "long";
 
+/// The environment variable that names the enabled mutant. It lacks the prefix `SYNOD_`, because
+/// tests hide such variables from the processes that they start.
+pub(crate) const MUTANT_VARIABLE: &str = "XTASK_MUTANT";
+
 /// The timeout of one test program in `soak`.
 const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 

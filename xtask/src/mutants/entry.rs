@@ -5,12 +5,11 @@ use std::{collections::BTreeMap, ops::Range};
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use crate::crate_folder;
-use crate::tree::{Tree, text};
-
-/// The environment variable that names the enabled mutant. It lacks the prefix `SYNOD_`, because
-/// tests hide such variables from the processes that they start.
-pub(crate) const ENV_VAR: &str = "XTASK_MUTANT";
+use crate::{
+    crate_folder,
+    programs::MUTANT_VARIABLE,
+    tree::{Tree, text},
+};
 
 /// In a replacement, the boolean expression that is true while the mutant is enabled.
 const SWITCH: &str = "MUTANT";
@@ -169,7 +168,7 @@ pub(super) fn apply(mut tree: Tree, mutants: &[Mutant]) -> Result<Tree> {
     for Site { mutant, edit, range } in sites.into_iter().rev() {
         let switch = format!(
             "({{ static ON: ::std::sync::OnceLock<bool> = ::std::sync::OnceLock::new(); \
-             *ON.get_or_init(|| ::std::env::var({ENV_VAR:?}).is_ok_and(|on| on == {mutant:?})) }})"
+             *ON.get_or_init(|| ::std::env::var({MUTANT_VARIABLE:?}).is_ok_and(|on| on == {mutant:?})) }})"
         );
         let bytes = tree.get_mut(&edit.file).expect("the edit was located in this file");
         bytes.splice(range, edit.replace.replace(SWITCH, &switch).into_bytes());
@@ -237,7 +236,7 @@ mod tests {
         for source in ["x", "y", "x x y"] {
             assert_eq!(mutate(source, &entries)?, source);
         }
-        assert_eq!(mutate("x y", &entries)?.matches(ENV_VAR).count(), 2);
+        assert_eq!(mutate("x y", &entries)?.matches(MUTANT_VARIABLE).count(), 2);
         Ok(())
     }
 
