@@ -1,6 +1,7 @@
 //! Finds two files of a crate that import each other. A module and its own children may.
 //!
 //! In the binary, where each command could call any other, no file may be in a cycle of any length.
+//! Neither may a module of `xtask`, which counts as one with its children.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +19,16 @@ struct Module<'a> {
 
 type Modules<'a> = BTreeMap<ItemPath<'a>, Module<'a>>;
 
+/// A module, and a module that it imports.
+type Edge<'a> = (&'a [&'a str], &'a [&'a str]);
+
 pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
     let modules = read_modules(files);
     let mut edges = BTreeSet::new();
     for (from, module) in &modules {
         for item in &module.imports {
             if let Some(to) = defining_module(&modules, item) {
-                edges.insert((from, to));
+                edges.insert((&from[..], &to[..]));
             }
         }
     }
@@ -36,24 +40,45 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
             findings.push(format!("{} and {} import each other", modules[a].file, modules[b].file));
         }
     }
+
+    let sibling_edges = edges.iter().filter_map(|(from, to)| between_siblings(from, to)).collect();
     for (path, module) in &modules {
-        if path[0] == "synod" && is_in_cycle(path, &edges) {
+        let is_forbidden = match path[0] {
+            "synod" => is_in_cycle(path, &edges),
+            "xtask" => is_in_cycle(path, &sibling_edges),
+            _ => false,
+        };
+        if is_forbidden {
             findings.push(format!("{} is in an import cycle", module.file));
         }
     }
     findings
 }
 
+/// Returns an import as one between two siblings: `a::x` imports `b::y`, so `a` imports `b`.
+///
+/// Returns `None` if one of the modules contains the other.
+fn between_siblings<'a>(from: &'a [&'a str], to: &'a [&'a str]) -> Option<Edge<'a>> {
+    let depth = from.iter().zip(to).position(|(from, to)| from != to)?;
+    Some((&from[..=depth], &to[..=depth]))
+}
+
 /// Returns the modules in the `src` folders of all crates.
 fn read_modules(files: &[(String, String)]) -> Modules<'_> {
     let mut modules = BTreeMap::new();
     for (path, text) in files {
-        let source = path.strip_circumfix("crates/", ".rs");
-        let Some((folder, file)) = source.and_then(|path| path.split_once("/src/")) else {
+        let Some((folder, file)) =
+            path.strip_suffix(".rs").and_then(|path| path.split_once("/src/"))
+        else {
             continue;
         };
+        if !folder.starts_with("crates/") && folder != "xtask" {
+            continue;
+        }
+
         let name = folder.rsplit('/').next().unwrap_or(folder);
-        let parts = file.split('/').filter(|part| !["lib", "mod"].contains(part));
+        let root = if name == "xtask" { "main" } else { "lib" };
+        let parts = file.split('/').filter(|part| ![root, "mod"].contains(part));
         let module: Vec<_> = [name].into_iter().chain(parts).collect();
         modules.insert(module.clone(), Module { file: path, imports: imports(&module, text) });
     }
@@ -78,7 +103,7 @@ fn defining_module<'m, 'a>(
     }
 }
 
-fn is_in_cycle<'a>(start: &ItemPath<'a>, edges: &BTreeSet<(&ItemPath<'a>, &ItemPath<'a>)>) -> bool {
+fn is_in_cycle<'a>(start: &'a [&'a str], edges: &BTreeSet<Edge<'a>>) -> bool {
     let mut reached = BTreeSet::new();
     let mut pending = vec![start];
     while let Some(module) = pending.pop() {
@@ -149,5 +174,22 @@ mod tests {
         let files = files.map(|(name, text)| (format!("crates/x/src/{name}.rs"), text.to_owned()));
         let expected = "crates/x/src/a.rs and crates/x/src/b.rs import each other";
         assert_eq!(super::mutual_imports(&files), [expected]);
+    }
+
+    #[test]
+    fn cycle_in_xtask_is_found_unless_it_stays_between_a_module_and_its_children() {
+        let files = [
+            ("main", "\nuse a::A;"),
+            ("a", "\nuse child::C;"),
+            ("a/child", "\nuse super::A;\nuse crate::{Root, b};"),
+            ("b", "\nuse crate::c;"),
+            ("c", "\nuse crate::a;"),
+            ("d", "\nuse crate::a;\nuse child::C;"),
+            ("d/child", "\nuse super::D;"),
+        ];
+        let files = files.map(|(name, text)| (format!("xtask/src/{name}.rs"), text.to_owned()));
+        let expected =
+            ["a", "b", "c"].map(|name| format!("xtask/src/{name}.rs is in an import cycle"));
+        assert_eq!(super::mutual_imports(&files), expected);
     }
 }
