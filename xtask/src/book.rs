@@ -11,10 +11,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use crate::{
-    Workspace, crate_folder,
+    Workspace, crate_folder, metadata,
     process::{cargo, run_inherited, stdout},
 };
 
@@ -130,18 +129,16 @@ fn rewrite_lab_links(folder: &Path) -> Result<()> {
 
 /// Writes the API docs of the libraries in `crates` into `folder`, with a page that lists them.
 fn write_api_docs(workspace: &Workspace, folder: &Path) -> Result<()> {
-    let run = |arguments: &str| stdout(cargo(&workspace.root).args(arguments.split(' ')));
-    let metadata: Value = serde_json::from_str(&run("metadata --format-version 1 --no-deps")?)?;
-
     // The search index would keep the crates of earlier runs.
-    run("clean --doc")?;
+    stdout(cargo(&workspace.root).args(["clean", "--doc"]))?;
     let output = workspace.target.join("doc");
 
+    let packages = metadata::packages(&workspace.root)?;
     let mut arguments = vec!["--lib", "--all-features"];
     let mut rows = BTreeSet::new();
-    for package in metadata["packages"].as_array().into_iter().flatten() {
-        let name = package["name"].as_str().unwrap_or("");
-        let purpose = package["description"].as_str().unwrap_or("");
+    for package in &packages {
+        let name = package.name.as_str();
+        let purpose = package.description.as_deref().unwrap_or_default();
         let source = crate_folder(name);
         if source.starts_with("crates/") && workspace.root.join(source).is_dir() {
             let library = name.replace('-', "_");

@@ -10,6 +10,7 @@ mod failure;
 mod figures;
 mod lab;
 mod lint;
+mod metadata;
 mod mutants;
 mod outline;
 mod package;
@@ -34,8 +35,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use process::{cargo, run_inherited, stdout};
-use serde_json::Value;
+use process::{cargo, run_inherited};
 
 /// The layers in the order of study, which is that of the book.
 const LAYERS: [&str; 10] = [
@@ -200,12 +200,6 @@ impl Workspace {
         }
         files.sort();
         Ok(files)
-    }
-
-    /// Returns what `cargo metadata` says of the workspace's own packages.
-    fn metadata(&self) -> Result<Value> {
-        let arguments = ["metadata", "--format-version", "1", "--no-deps"];
-        Ok(serde_json::from_str(&stdout(cargo(&self.root).args(arguments))?)?)
     }
 
     /// Returns a cargo command that shares the builds of its dependencies with all others from here.

@@ -9,12 +9,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use cargo_metadata::{Artifact, Message, Package, PackageId, Target, diagnostic::DiagnosticLevel};
 
 use crate::{
     Workspace,
     depth::Depth,
-    outline,
+    metadata, outline,
     process::{isolated, run_with_timeout, stdout},
 };
 
@@ -111,13 +111,10 @@ impl Program {
 
 /// Returns the packages that have a test program with their default features.
 pub(crate) fn packages_with_tests(workspace: &Workspace) -> Result<Vec<String>> {
-    let metadata = workspace.metadata()?;
-    let is_tested =
-        |target: &Value| target["test"] == true && target["required-features"].is_null();
-    let packages = metadata["packages"].as_array().into_iter().flatten();
-    let tested = packages
-        .filter(|package| package["targets"].as_array().into_iter().flatten().any(is_tested));
-    Ok(tested.filter_map(|package| package["name"].as_str()).map(str::to_owned).collect())
+    let is_tested = |target: &Target| target.test && target.required_features.is_empty();
+    let packages = metadata::packages(&workspace.root)?.into_iter();
+    let tested = packages.filter(|package| package.targets.iter().any(is_tested));
+    Ok(tested.map(|package| package.name.into_inner()).collect())
 }
 
 /// Builds all test programs. Cargo's progress goes to standard error.
@@ -141,76 +138,69 @@ pub(crate) fn build_packages(
 /// Builds the test programs of the packages that a `cargo test` command selects.
 pub(crate) fn build_with(mut build: Command, warnings: Warnings) -> Result<Vec<Program>> {
     build.args(["--tests", "--no-run"]);
-    let messages = compile(build, warnings)?.context("the tests could not be built")?;
-    let tests = messages.iter().filter(|message| message["profile"]["test"] == true);
-    Ok(tests.filter_map(|message| program_of(message, &messages)).collect())
+    let artifacts = compile(&mut build, warnings)?.context("the tests could not be built")?;
+    let packages = metadata::packages(build.get_current_dir().unwrap_or(Path::new(".")))?;
+
+    let tests = artifacts.iter().filter(|artifact| artifact.profile.test);
+    Ok(tests.filter_map(|test| program_of(test, &artifacts, &packages)).collect())
 }
 
 /// Builds the one binary that a `cargo build` command selects. Returns `None` if it does not compile.
-pub(crate) fn build_binary(build: Command, warnings: Warnings) -> Result<Option<PathBuf>> {
-    let Some(messages) = compile(build, warnings)? else { return Ok(None) };
-    let path = messages.iter().find_map(|message| message["executable"].as_str());
+pub(crate) fn build_binary(mut build: Command, warnings: Warnings) -> Result<Option<PathBuf>> {
+    let Some(artifacts) = compile(&mut build, warnings)? else { return Ok(None) };
+    let path = artifacts.into_iter().find_map(|artifact| artifact.executable);
     Ok(Some(path.context("cargo has built no binary")?.into()))
 }
 
-/// Runs a build, and prints its diagnostics. Returns cargo's messages, or `None` if the build has failed.
-fn compile(mut build: Command, warnings: Warnings) -> Result<Option<Vec<Value>>> {
+/// Runs a build, and prints its diagnostics. Returns what cargo has built, or `None` if the build has failed.
+fn compile(build: &mut Command, warnings: Warnings) -> Result<Option<Vec<Artifact>>> {
     build.args(["--message-format", "json"]).stderr(Stdio::inherit());
     let output = build.output().context("cannot run cargo")?;
-    let lines = output.stdout.split(|byte| *byte == b'\n');
-    let messages: Vec<Value> = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
 
-    print_diagnostics(&messages, warnings);
-    Ok(output.status.success().then_some(messages))
-}
-
-/// Prints the errors and warnings in the messages of a build.
-fn print_diagnostics(messages: &[Value], warnings: Warnings) {
+    let mut artifacts = Vec::new();
     // A library is compiled once more for its unit tests, so a diagnostic may come twice.
     let mut shown = BTreeSet::new();
-    for message in messages {
-        let diagnostic = &message["message"];
-        if warnings == Warnings::Hidden && diagnostic["level"] == "warning" {
-            continue;
-        }
-        if let Some(text) = diagnostic["rendered"].as_str()
-            && shown.insert(text)
-        {
-            eprint!("{text}");
+    for message in Message::parse_stream(&*output.stdout) {
+        match message.context("cannot read cargo's messages")? {
+            Message::CompilerArtifact(artifact) => artifacts.push(artifact),
+            Message::CompilerMessage(compiler) => {
+                let is_warning = compiler.message.level == DiagnosticLevel::Warning;
+                if (warnings == Warnings::Shown || !is_warning)
+                    && let Some(text) = compiler.message.rendered
+                    && shown.insert(text.clone())
+                {
+                    eprint!("{text}");
+                }
+            }
+            _ => {}
         }
     }
+    Ok(output.status.success().then_some(artifacts))
 }
 
-/// Returns the test program that `message` announces, which is one of the `messages` of a build.
-fn program_of(message: &Value, messages: &[Value]) -> Option<Program> {
-    let path = PathBuf::from(message["executable"].as_str()?);
-    let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
-    let name = folder.file_name()?.to_str()?.to_owned();
-
-    // The id ends with `#NAME@VERSION`, or with `#VERSION` if the folder has the package's name.
-    let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
-    let package = id.split_once('@').map_or(&*name, |(package, _)| package).to_owned();
-
+/// Returns the program of `test`, which is one of the `artifacts` of a build.
+fn program_of(test: &Artifact, artifacts: &[Artifact], packages: &[Package]) -> Option<Program> {
+    let package = packages.iter().find(|package| package.id == test.package_id)?;
+    let folder = package.manifest_path.parent()?;
     Some(Program {
-        name,
-        package,
-        path,
-        folder,
-        is_library: message["target"]["kind"][0] == "lib",
-        binaries: binaries_of(&message["package_id"], messages),
+        name: folder.file_name()?.to_owned(),
+        package: package.name.to_string(),
+        path: test.executable.as_ref()?.into(),
+        folder: folder.into(),
+        is_library: test.target.is_lib(),
+        binaries: binaries_of(&package.id, artifacts),
     })
 }
 
-/// Finds the binaries of one package in the messages of a build.
-fn binaries_of(package_id: &Value, messages: &[Value]) -> BTreeMap<String, PathBuf> {
+/// Finds the binaries of one package among the artifacts of a build.
+fn binaries_of(package: &PackageId, artifacts: &[Artifact]) -> BTreeMap<String, PathBuf> {
     let mut binaries = BTreeMap::new();
-    for message in messages {
-        if message["package_id"] == *package_id
-            && message["profile"]["test"] == false
-            && let Some(name) = message["target"]["name"].as_str()
-            && let Some(path) = message["executable"].as_str()
+    for artifact in artifacts {
+        if artifact.package_id == *package
+            && !artifact.profile.test
+            && let Some(path) = &artifact.executable
         {
-            binaries.insert(name.to_owned(), PathBuf::from(path));
+            binaries.insert(artifact.target.name.clone(), path.into());
         }
     }
     binaries

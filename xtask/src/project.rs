@@ -11,10 +11,9 @@ use std::{fs, os::unix::process::CommandExt, path::PathBuf, process::Command, ti
 
 use anyhow::{Context, Result, ensure};
 use judge::Judge;
-use serde_json::Value;
 
 use crate::{
-    Workspace, exercise,
+    Workspace, exercise, metadata,
     process::{cargo, catch_interrupt},
     programs::{self, Warnings},
     project_table::{PROJECTS, Project},
@@ -299,9 +298,9 @@ fn check_judge_is_current(workspace: &Workspace, project: &Project) -> Result<()
 
 /// Returns the command that builds a binary of the package with Synod's designs.
 fn build_solution(workspace: &Workspace, project: &Project, binary: Binary) -> Result<Command> {
-    let metadata = workspace.metadata()?;
+    let packages = metadata::packages(&workspace.root)?;
     let package = project.solution_package();
-    let found = named(&metadata["packages"], &package).with_context(|| {
+    let found = packages.iter().find(|found| found.name == package).with_context(|| {
         format!(
             "Synod's designs for {} are not in this copy, as in any handout; leave out --design to use yours",
             project.name
@@ -309,22 +308,16 @@ fn build_solution(workspace: &Workspace, project: &Project, binary: Binary) -> R
     })?;
 
     let name = format!("{}-{}", binary.word(), project.name);
-    let target = named(&found["targets"], &name).with_context(|| {
+    let target = found.targets.iter().find(|target| target.name == name).with_context(|| {
         format!("{package} has no binary {name}; leave out --design to use your own design")
     })?;
 
     let mut command = workspace.cargo("build");
     command.args(["--package", &package, "--bin", &name]);
-    for feature in target["required-features"].as_array().into_iter().flatten() {
-        let feature = feature.as_str().unwrap_or_default();
+    for feature in &target.required_features {
         command.args(["--features", &format!("{package}/{feature}")]);
     }
     Ok(command)
-}
-
-/// Finds a package or a target in a list of `cargo metadata`.
-fn named<'a>(list: &'a Value, name: &str) -> Option<&'a Value> {
-    list.as_array()?.iter().find(|entry| entry["name"] == name)
 }
 
 #[cfg(test)]

@@ -15,12 +15,13 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use cargo_metadata::{DependencyKind, Package};
 use report::{Format, Outcome, Report, Verdict};
-use serde_json::Value;
 
 use crate::{
     LAYERS, Workspace, exercise,
     failure::{DIFFERS, Doubt, TestRun, has_passed},
+    metadata,
     parallel::{self, Threads},
     process::{ProcessOutput, catch_interrupt, is_interrupted, run_until, with_cpu_limit},
     programs::{self, Program, TIMING_PREFIX, Warnings},
@@ -129,12 +130,12 @@ fn judge_layer(workspace: &Workspace, options: &Options) -> Result<Report> {
     let warnings = if unwritten.is_empty() { Warnings::Shown } else { Warnings::Hidden };
 
     // An unwritten layer would fail its tests, and so would the packages above it.
-    let metadata = workspace.metadata()?;
+    let packages = metadata::packages(&workspace.root)?;
     let mut blocked = unwritten.clone();
     for layer in &unwritten {
-        blocked.extend(packages_above(layer, &metadata));
+        blocked.extend(packages_above(layer, &packages));
     }
-    let all_above = packages_above(layer, &metadata);
+    let all_above = packages_above(layer, &packages);
     let above: Vec<_> =
         all_above.iter().copied().filter(|package| !blocked.contains(package)).collect();
 
@@ -175,20 +176,18 @@ fn test_packages(
 }
 
 /// Returns the layers that are built on `layer`, then the test packages that use any of them.
-fn packages_above<'a>(layer: &'a str, metadata: &'a Value) -> Vec<&'a str> {
-    let packages = || metadata["packages"].as_array().into_iter().flatten();
-    let by_name = |name: &str| packages().find(|found| found["name"] == name);
+fn packages_above<'a>(layer: &'a str, packages: &'a [Package]) -> Vec<&'a str> {
+    let by_name = |name: &str| packages.iter().find(|found| found.name == name);
     let layers = judged_crates().into_iter().filter_map(by_name);
     let simulations = TEST_PACKAGES.into_iter().filter_map(by_name);
 
     let mut found = vec![layer];
     for package in layers.chain(simulations) {
-        let name = package["name"].as_str().unwrap_or_default();
-        let mut dependencies = package["dependencies"].as_array().into_iter().flatten();
+        let name = package.name.as_str();
         // What only a layer's tests use is not below that layer.
-        if dependencies.any(|dependency| {
-            (dependency["kind"].is_null() || TEST_PACKAGES.contains(&name))
-                && found.iter().any(|below| dependency["name"] == *below)
+        if package.dependencies.iter().any(|dependency| {
+            (dependency.kind == DependencyKind::Normal || TEST_PACKAGES.contains(&name))
+                && found.contains(&dependency.name.as_str())
         }) {
             found.push(name);
         }

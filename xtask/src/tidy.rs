@@ -11,10 +11,10 @@ mod test_builds;
 use std::fs;
 
 use anyhow::{Context, Result};
-use serde_json::Value;
+use cargo_metadata::{DependencyKind, Package};
 
 use crate::{
-    Workspace, crate_folder, exercise, figures, programs::LONG, project_table::SOLUTIONS,
+    Workspace, crate_folder, exercise, figures, metadata, programs::LONG, project_table::SOLUTIONS,
     test_layer::judged_crates, tree::read_tree,
 };
 
@@ -53,7 +53,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     findings.extend(unreachable_tests(&files));
     findings.extend(long_tests_of_verdicts(&files));
     let page = fs::read_to_string(workspace.root.join(ARCHITECTURE)).context(ARCHITECTURE)?;
-    findings.extend(undeclared_dependencies(&page, &workspace.metadata()?));
+    findings.extend(undeclared_dependencies(&page, &metadata::packages(&workspace.root)?));
     findings.extend(test_builds::check(&workspace.root, &page)?);
     findings.extend(features::check(&workspace.root)?);
 
@@ -137,17 +137,14 @@ fn mentions_path(text: &str, folder: &str) -> bool {
 }
 
 /// Finds dependencies between crates that the table in the documentation does not allow.
-fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
+fn undeclared_dependencies(page: &str, packages: &[Package]) -> Vec<String> {
     let mut findings = Vec::new();
-    let packages = || metadata["packages"].as_array().into_iter().flatten();
     let workspace_crates: Vec<&str> =
-        packages().filter_map(|package| package["name"].as_str()).collect();
+        packages.iter().map(|package| package.name.as_str()).collect();
 
-    for package in packages() {
-        let name = package["name"].as_str().unwrap_or_default();
-        let in_crates =
-            package["manifest_path"].as_str().is_some_and(|path| path.contains("/crates/"));
-        if !in_crates {
+    for package in packages {
+        let name = package.name.as_str();
+        if !package.manifest_path.as_str().contains("/crates/") {
             continue;
         }
         let Some(allowed) = allowed(page, name) else {
@@ -155,11 +152,11 @@ fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
             continue;
         };
 
-        for dependency in package["dependencies"].as_array().into_iter().flatten() {
-            let used = dependency["name"].as_str().unwrap_or_default();
+        for dependency in &package.dependencies {
+            let used = dependency.name.as_str();
             // A crate lists itself to turn on its feature `testing` for its own tests.
-            let for_tests =
-                dependency["kind"] == "dev" && (used == name || TEST_TOOLS.contains(&used));
+            let for_tests = dependency.kind == DependencyKind::Development
+                && (used == name || TEST_TOOLS.contains(&used));
             if workspace_crates.contains(&used)
                 && !for_tests
                 && !allowed.contains(&used)
@@ -185,11 +182,9 @@ fn allowed<'a>(page: &'a str, name: &str) -> Option<Vec<&'a str>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
-    const TABLE: &str = "| crate | may depend on |\n|---|---|\n| `a`, `b` | nothing of ours |\n\
+    const TABLE: &str = "| crate | may depend on |\n|---|---|\n| `a`, `b`, `simulator` | nothing |\n\
                          | `c` | `a` |\n| `d` | all |\n";
 
     #[test]
@@ -206,16 +201,13 @@ mod tests {
 
     #[test]
     fn undeclared_dependency_is_found() {
-        let package = |name: &str, dependency: &str, kind: Option<&str>| {
-            json!({ "name": name, "manifest_path": format!("/x/crates/{name}/Cargo.toml"),
-                    "dependencies": [{ "name": dependency, "kind": kind }, { "name": "serde" }] })
-        };
-        let found = |packages| undeclared_dependencies(TABLE, &json!({ "packages": packages }));
+        let package = metadata::example;
+        let found = |packages: Vec<Package>| undeclared_dependencies(TABLE, &packages);
         let valid = [
             package("a", "simulator", Some("dev")),
             package("c", "a", None),
             package("d", "b", None),
-            json!({ "name": "simulator", "manifest_path": "/x/sim/Cargo.toml" }),
+            package("simulator", "serde", None),
         ];
         assert!(found(valid.to_vec()).is_empty());
         assert_eq!(found([valid.to_vec(), vec![package("b", "a", None)]].concat()).len(), 1);

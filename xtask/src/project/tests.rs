@@ -3,7 +3,7 @@
 use std::{env, fs, os::unix::fs::PermissionsExt};
 
 use clap::Parser;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::{

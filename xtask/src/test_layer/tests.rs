@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -135,22 +135,15 @@ fn failure_has_its_invariant_the_whole_events_of_its_seed_and_its_commands() -> 
 
 #[test]
 fn layers_above_follow_dependencies_but_not_those_of_a_layers_tests() {
-    let package = |name: &str, dependency: &str, kind: Option<&str>| {
-        json!({
-            "name": name,
-            "dependencies": [{ "name": dependency, "kind": kind }],
-        })
-    };
     let packages = [
-        package("cross-layer", "kvpaxos", Some("dev")),
-        package("kvpaxos", "paxosrsm", None),
-        package("paxosrsm", "paxos", None),
-        package("pbservice", "paxos", Some("dev")),
-        package("synod", "paxos", None),
-        package("datastore", "txn2pc", None),
+        metadata::example("cross-layer", "kvpaxos", Some("dev")),
+        metadata::example("kvpaxos", "paxosrsm", None),
+        metadata::example("paxosrsm", "paxos", None),
+        metadata::example("pbservice", "paxos", Some("dev")),
+        metadata::example("synod", "paxos", None),
+        metadata::example("datastore", "txn2pc", None),
     ];
-    let metadata = json!({ "packages": packages });
-    assert_eq!(packages_above("paxos", &metadata), ["paxosrsm", "kvpaxos", "cross-layer"]);
-    assert_eq!(packages_above("txn2pc", &metadata), ["datastore"]);
-    assert!(packages_above("pbservice", &metadata).is_empty());
+    assert_eq!(packages_above("paxos", &packages), ["paxosrsm", "kvpaxos", "cross-layer"]);
+    assert_eq!(packages_above("txn2pc", &packages), ["datastore"]);
+    assert!(packages_above("pbservice", &packages).is_empty());
 }
