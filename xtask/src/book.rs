@@ -13,7 +13,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    Workspace, crate_folder, metadata,
+    Workspace, crate_folder,
+    markdown::{Element, Page, Section},
+    metadata,
     process::{cargo, run_inherited, stdout},
 };
 
@@ -168,17 +170,19 @@ fn summary(contents: &str) -> (String, Vec<String>) {
     let mut summary = format!("[Introduction](README.md)\n[Contents]({CONTENTS})\n");
     summary += "[API docs](api/index.md)\n";
     let mut pages = vec!["README.md".to_owned(), CONTENTS.to_owned()];
-    for line in contents.lines() {
-        if let Some(part) = line.strip_prefix("## ") {
-            summary += &format!("\n# {part}\n\n");
-        } else if line.starts_with('|')
-            && let Some((_, rest)) = line.split_once('[')
-            && let Some((title, rest)) = rest.split_once("](")
-            && let Some((link, _)) = rest.split_once(')')
-        {
-            let page = resolve(CONTENTS, link);
-            summary += &format!("- [{title}]({page})\n");
-            pages.push(page);
+
+    let contents = Page::parse(contents);
+    for Section { title, range } in contents.sections() {
+        if !title.is_empty() {
+            summary += &format!("\n# {title}\n\n");
+        }
+        for row in contents.rows(&range) {
+            let mut elements = row.iter().flat_map(|cell| contents.within(&cell.range));
+            if let Some(link) = elements.find_map(Element::link) {
+                let page = resolve(CONTENTS, link.target);
+                summary += &format!("- [{}]({page})\n", contents.content(link.element));
+                pages.push(page);
+            }
         }
     }
     (summary, pages)
@@ -186,23 +190,21 @@ fn summary(contents: &str) -> (String, Vec<String>) {
 
 /// Points the links to source files and folders at their pages. Adds all local targets to `linked`.
 fn rewrite_links(page: &str, text: &str, linked: &mut BTreeSet<String>) -> String {
-    let mut result = String::new();
-    let mut is_in_block = false;
-    for (index, part) in text.split_inclusive("](").enumerate() {
-        let (link, rest) = part.split_at(part.find([')', ' ', '#']).unwrap_or(0));
-        let is_local = index > 0 && !is_in_block && !link.is_empty() && !link.contains(':');
-        if is_local && !is_web_file(link) {
-            linked.insert(resolve(page, link));
-            let suffix = if link.ends_with(".md") { "" } else { ".html" };
-            result.extend([link.trim_end_matches('/'), suffix, rest]);
-        } else {
-            result += part;
+    let parsed = Page::parse(text);
+    let mut edits = Vec::new();
+    for link in parsed.links() {
+        let (path, fragment) =
+            link.target.split_at(link.target.find('#').unwrap_or(link.target.len()));
+        if path.is_empty() || path.contains(':') || is_web_file(path) {
+            continue;
         }
-        if part.matches("```").count() % 2 == 1 {
-            is_in_block = !is_in_block;
+
+        linked.insert(resolve(page, path));
+        if !path.ends_with(".md") {
+            edits.push(link.with_target(&format!("{}.html{fragment}", path.trim_end_matches('/'))));
         }
     }
-    result
+    parsed.edited(edits)
 }
 
 /// Returns the target of a `link` on `page`, as a path from the root of the repository.
@@ -272,7 +274,8 @@ mod tests {
 
     #[test]
     fn first_link_of_each_row_is_a_chapter() {
-        let contents = "## Part\nSee [x](x.md).\n| 1 | [A](a.md) | [y](y.md) |\n| [B](../B.md) |";
+        let contents = "## Part\nSee [x](x.md).\n\n| a | b | c |\n|---|---|---|\n\
+                        | 1 | [A](a.md) | [y](y.md) |\n| [B](../B.md) |";
         let (summary, pages) = summary(contents);
         assert!(summary.ends_with("# Part\n\n- [A](docs/a.md)\n- [B](B.md)\n"), "{summary}");
         assert_eq!(pages, ["README.md", CONTENTS, "docs/a.md", "B.md"]);
@@ -284,7 +287,7 @@ mod tests {
         let text = format!("{kept}[h](../h.rs) [i](i/)");
         let mut linked = BTreeSet::new();
         let text = rewrite_links("docs/page.md", &text, &mut linked);
-        assert_eq!(text, format!("{kept}[h](../h.rs.html) [i](i.html)"));
+        assert_eq!(text, format!("{kept}[h](<../h.rs.html>) [i](<i.html>)"));
         assert_eq!(linked.into_iter().collect::<Vec<_>>(), ["docs/a.md", "docs/i", "h.rs"]);
     }
 
@@ -314,5 +317,17 @@ mod tests {
         );
         assert!(read("a/b/c.rs.html").unwrap().contains("&amp;Vec&lt;u8>"));
         assert!(read("a/b2/d.rs.html").is_err());
+    }
+
+    #[test]
+    fn link_in_a_code_span_stays_as_it_is() {
+        let text = "Call `handlers[0](event)`.";
+        assert_eq!(rewrite_links("docs/page.md", text, &mut BTreeSet::new()), text);
+    }
+
+    #[test]
+    fn title_of_a_link_is_no_part_of_a_chapters_path() {
+        let (_, pages) = summary("| page |\n|---|\n| [A](a.md \"The first\") |");
+        assert_eq!(pages, ["README.md", CONTENTS, "docs/a.md"]);
     }
 }

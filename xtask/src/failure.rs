@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::{
     depth::Depth,
+    markdown::Page,
     process::{ProcessOutput, run_with_timeout, with_cpu_limit},
     programs::{MUTANT_VARIABLE, Program},
 };
@@ -202,9 +203,10 @@ fn failed_seed(output: &ProcessOutput) -> Option<u64> {
 /// Returns the invariant whose name starts `message`, as a sentence, and the rest of the message.
 fn invariant(page: &str, message: &str) -> Option<(String, String)> {
     let (name, rest) = message.split_once(": ")?;
-    let tables = page.split("\n## ").find(|section| section.starts_with("Invariants\n"))?;
-    let row = tables.lines().find_map(|line| line.strip_prefix(&format!("| {name} | ")))?;
-    Some((format!("{} ({name}).", row.strip_suffix(" |")?), rest.to_owned()))
+    let page = Page::parse(page);
+    let section = page.sections().into_iter().find(|section| section.title == "Invariants")?;
+    let row = page.rows(&section.range).into_iter().find(|row| page.content(row[0]) == name)?;
+    Some((format!("{} ({name}).", page.content(row.get(1)?)), rest.to_owned()))
 }
 
 /// What a test has printed in the run that failed.

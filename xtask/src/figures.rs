@@ -17,6 +17,7 @@ use serde::Deserialize;
 
 use crate::{
     Workspace,
+    markdown::{Element, Page},
     tree::{Tree, read_tree, text},
 };
 
@@ -74,8 +75,15 @@ fn draw_all(tree: &Tree) -> (Tree, Vec<String>) {
     let mut images = Tree::new();
     let mut errors = Vec::new();
     for page in tree.keys().filter(|path| path.starts_with("docs/layers/")) {
-        for declaration in text(tree, page).unwrap_or_default().split("<!-- figure\n").skip(1) {
-            match draw(declaration, tree) {
+        let parsed = Page::parse(text(tree, page).unwrap_or_default());
+        for comment in &parsed.elements {
+            let settings = comment.comment().and_then(|text| text.strip_prefix("figure\n"));
+            let Some(settings) = settings else { continue };
+
+            let next = parsed.after(comment);
+            let image = next.and_then(|next| parsed.within(&next.range).find_map(Element::link));
+            let link = image.context("no image follows the comment of a figure");
+            match link.and_then(|link| draw(settings, link.target, tree)) {
                 Ok((path, image)) => {
                     images.insert(path, image.into_bytes());
                 }
@@ -86,11 +94,8 @@ fn draw_all(tree: &Tree) -> (Tree, Vec<String>) {
     (images, errors)
 }
 
-/// Returns the path and the image for the `declaration` of a figure, which the image's link follows.
-fn draw(declaration: &str, tree: &Tree) -> Result<(String, String)> {
-    let (settings, rest) =
-        declaration.split_once("-->").context("a figure's comment has no end")?;
-    let link = rest.split("](").nth(1).and_then(|rest| rest.split(')').next()).unwrap_or_default();
+/// Returns the path and the image of a figure, from the TOML in its comment and its image's `link`.
+fn draw(settings: &str, link: &str, tree: &Tree) -> Result<(String, String)> {
     let path = link.replacen("../", "docs/", 1);
     ensure!(Path::new(&path).parent() == Some(FOLDER.as_ref()), "{link} is not in {FOLDER}");
 

@@ -10,6 +10,7 @@ mod failure;
 mod figures;
 mod lab;
 mod lint;
+mod markdown;
 mod metadata;
 mod mutants;
 mod outline;

@@ -1,18 +1,19 @@
 //! The code that a page quotes: links in tables marked `<!-- quotes -->`, and excerpts.
 
-/// Returns each quote of `page` with its link.
-pub(crate) fn find(page: &str) -> impl Iterator<Item = (&str, &str)> {
-    let tables = page.split("<!-- quotes -->\n").skip(1);
-    let tables = tables.filter_map(|rest| rest.trim_start().split("\n\n").next());
-    let links = tables.flat_map(|table| table.split("[`").skip(1));
-    links.filter_map(|rest| {
-        let (quote, rest) = rest.split_once("`](")?;
-        Some((quote, rest.split(')').next()?))
-    })
+use std::ops::Range;
+
+use crate::markdown::{Element, Link, Page};
+
+/// Returns the links of `page` whose text is a quote.
+pub(crate) fn find<'a>(page: &'a Page<'_>) -> impl Iterator<Item = Link<'a>> {
+    let markers = page.elements.iter().filter(|element| element.comment() == Some("quotes"));
+    let tables = markers.filter_map(|marker| page.after(marker));
+    let links = tables.flat_map(|table| page.within(&table.range).filter_map(Element::link));
+    links.filter(|link| page.within(&link.element.content).all(Element::is_code_span))
 }
 
 /// The beginning of a paragraph that explains the names in the excerpt above it.
-const CAPTION: &str = "\n\nIn the code";
+const CAPTION: &str = "In the code";
 
 /// A block of Rust in a page.
 pub(crate) struct Excerpt<'a> {
@@ -20,8 +21,8 @@ pub(crate) struct Excerpt<'a> {
     pub(crate) path: Option<&'a str>,
     /// The other lines. A line `// ...` stands for any number of lines.
     pub(crate) code: &'a str,
-    /// The paragraph after the block, with the empty line before it, if it begins with [`CAPTION`].
-    pub(crate) caption: &'a str,
+    /// The bytes of the block in the page, with the next paragraph if that begins with [`CAPTION`].
+    pub(crate) range: Range<usize>,
 }
 
 impl Excerpt<'_> {
@@ -39,22 +40,16 @@ impl Excerpt<'_> {
     }
 }
 
-pub(crate) fn excerpts(page: &str) -> impl Iterator<Item = Excerpt<'_>> {
-    let blocks = page.split("```rust\n").skip(1).filter_map(|rest| rest.split_once("```"));
-    blocks.map(|(block, after)| {
-        let caption = caption_at(after);
-        match block.strip_prefix("// ").and_then(|rest| rest.split_once('\n')) {
+pub(crate) fn excerpts<'a>(page: &'a Page<'_>) -> impl Iterator<Item = Excerpt<'a>> {
+    let blocks = page.elements.iter().filter(|element| element.language() == Some("rust"));
+    blocks.map(|block| {
+        let caption = page.after(block).filter(|next| next.text.starts_with(CAPTION));
+        let range = block.range.start..caption.map_or(block.range.end, |next| next.content.end);
+        match block.text.strip_prefix("// ").and_then(|rest| rest.split_once('\n')) {
             Some((path, code)) if path.ends_with(".rs") => {
-                Excerpt { path: Some(path), code, caption }
+                Excerpt { path: Some(path), code, range }
             }
-            _ => Excerpt { path: None, code: block, caption },
+            _ => Excerpt { path: None, code: &block.text, range },
         }
     })
-}
-
-/// Returns the caption with which `text` begins, or nothing.
-fn caption_at(text: &str) -> &str {
-    let Some(rest) = text.strip_prefix(CAPTION) else { return "" };
-    let length = rest.find("\n\n").unwrap_or(rest.trim_end().len());
-    &text[..CAPTION.len() + length]
 }

@@ -1,5 +1,6 @@
 //! `cargo xtask tidy`: checks of the repository that neither the compiler nor clippy makes.
 
+mod allowed;
 mod features;
 mod imports;
 mod layer_errors;
@@ -10,6 +11,7 @@ mod test_builds;
 
 use std::fs;
 
+use allowed::Allowed;
 use anyhow::{Context, Result};
 use cargo_metadata::{DependencyKind, Package};
 
@@ -53,8 +55,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     findings.extend(unreachable_tests(&files));
     findings.extend(long_tests_of_verdicts(&files));
     let page = fs::read_to_string(workspace.root.join(ARCHITECTURE)).context(ARCHITECTURE)?;
-    findings.extend(undeclared_dependencies(&page, &metadata::packages(&workspace.root)?));
-    findings.extend(test_builds::check(&workspace.root, &page)?);
+    let allowed = allowed::read(&page);
+    findings.extend(undeclared_dependencies(&allowed, &metadata::packages(&workspace.root)?));
+    findings.extend(test_builds::check(&workspace.root, &allowed)?);
     findings.extend(features::check(&workspace.root)?);
 
     for finding in &findings {
@@ -137,7 +140,7 @@ fn mentions_path(text: &str, folder: &str) -> bool {
 }
 
 /// Finds dependencies between crates that the table in the documentation does not allow.
-fn undeclared_dependencies(page: &str, packages: &[Package]) -> Vec<String> {
+fn undeclared_dependencies(table: &Allowed, packages: &[Package]) -> Vec<String> {
     let mut findings = Vec::new();
     let workspace_crates: Vec<&str> =
         packages.iter().map(|package| package.name.as_str()).collect();
@@ -147,7 +150,7 @@ fn undeclared_dependencies(page: &str, packages: &[Package]) -> Vec<String> {
         if !package.manifest_path.as_str().contains("/crates/") {
             continue;
         }
-        let Some(allowed) = allowed(page, name) else {
+        let Some(allowed) = table.get(name) else {
             findings.push(format!("{ARCHITECTURE}: no row says what {name} may depend on"));
             continue;
         };
@@ -159,25 +162,14 @@ fn undeclared_dependencies(page: &str, packages: &[Package]) -> Vec<String> {
                 && (used == name || TEST_TOOLS.contains(&used));
             if workspace_crates.contains(&used)
                 && !for_tests
-                && !allowed.contains(&used)
-                && allowed != ["all"]
+                && !allowed.contains(&dependency.name)
+                && *allowed != ["all"]
             {
                 findings.push(format!("{name} may not depend on {used}: see {ARCHITECTURE}"));
             }
         }
     }
     findings
-}
-
-/// Returns the dependencies that the table allows for the crate `name`.
-fn allowed<'a>(page: &'a str, name: &str) -> Option<Vec<&'a str>> {
-    let quoted = |cell: &'a str| cell.split('`').skip(1).step_by(2).collect::<Vec<_>>();
-    let rows = page.lines().skip_while(|line| !line.starts_with("| crate | may")).skip(2);
-    let rows = rows.take_while(|line| line.starts_with('|')).map(|row| row.split('|'));
-    let (_, cell) = rows
-        .filter_map(|mut cells| Some((cells.nth(1)?, cells.next()?)))
-        .find(|(crates, _)| quoted(crates).contains(&name))?;
-    Some(if cell.trim() == "all" { vec!["all"] } else { quoted(cell) })
 }
 
 #[cfg(test)]
@@ -202,7 +194,8 @@ mod tests {
     #[test]
     fn undeclared_dependency_is_found() {
         let package = metadata::example;
-        let found = |packages: Vec<Package>| undeclared_dependencies(TABLE, &packages);
+        let found =
+            |packages: Vec<Package>| undeclared_dependencies(&allowed::read(TABLE), &packages);
         let valid = [
             package("a", "simulator", Some("dev")),
             package("c", "a", None),

@@ -8,10 +8,12 @@ use anyhow::{Result, ensure};
 
 use super::{Exercise, MANIFEST, write_files};
 use crate::{
-    Workspace, mutants,
+    Workspace,
+    markdown::{Edit, Link, Page},
+    mutants,
     process::stdout,
     project_table::{PROJECTS, SOLUTIONS},
-    quotes::{self, Excerpt},
+    quotes,
     tree::{Tree, read_tree, text},
 };
 
@@ -128,19 +130,14 @@ fn remove_project_packages(tree: &mut Tree) -> Result<()> {
 
 /// Replaces each link to a project's solution, or to its mutants, with the link's text.
 fn without_links_to_solutions(page: &str) -> String {
-    let mut edited = String::new();
-    let mut rest = page;
-    while let Some((before, after)) = rest.split_once("](")
-        && let Some((link, after)) = after.split_once(')')
-    {
-        let is_removed = link.contains(SOLUTIONS) || link.contains("tests/mutants/project-");
-        match before.rsplit_once('[') {
-            Some((before, label)) if is_removed => edited += &format!("{before}{label}"),
-            _ => edited += &format!("{before}]({link})"),
+    let page = Page::parse(page);
+    let mut edits = Vec::new();
+    for Link { element, target, .. } in page.links() {
+        if target.contains(SOLUTIONS) || target.contains("tests/mutants/project-") {
+            edits.push(Edit { range: element.range.clone(), text: page.content(element).into() });
         }
-        rest = after;
     }
-    edited + rest
+    page.edited(edits)
 }
 
 /// Removes the tables of these mutants.
@@ -161,23 +158,26 @@ fn without_mutants(file: &str, names: &[String]) -> String {
 
 /// Replaces the quotes in a page that are not in `tree`, and removes such excerpts with their captions.
 fn without_quotes(page: &str, tree: &Tree) -> String {
-    let mut edited = page.to_owned();
-    for (quote, link) in quotes::find(page) {
-        if text(tree, link.trim_start_matches("../")).is_ok_and(|source| !source.contains(quote)) {
-            edited = edited.replace(&format!("[`{quote}`]"), "[yours to write]");
+    let page = Page::parse(page);
+    let mut edits = Vec::new();
+    for Link { element, target, .. } in quotes::find(&page) {
+        let source = text(tree, target.trim_start_matches("../"));
+        if source.is_ok_and(|source| !source.contains(&element.text)) {
+            edits.push(Edit { range: element.content.clone(), text: "yours to write".into() });
         }
     }
 
-    for excerpt in quotes::excerpts(page) {
+    for excerpt in quotes::excerpts(&page) {
         if let Some(path) = excerpt.path
             && let Ok(source) = text(tree, path)
             && !excerpt.is_in(source)
         {
-            let Excerpt { code, caption, .. } = excerpt;
-            edited = edited.replace(&format!("\n\n```rust\n// {path}\n{code}```{caption}"), "");
+            // The empty line before the excerpt goes too.
+            let start = page.source[..excerpt.range.start].trim_end().len();
+            edits.push(Edit { range: start..excerpt.range.end, text: String::new() });
         }
     }
-    edited
+    page.edited(edits)
 }
 
 /// Finds the lines of solutions that a handout would still have in its pages and mutants.

@@ -197,3 +197,14 @@ fn missing_file_to_read_is_found() -> Result<()> {
     assert_matches!(&findings(&workspace)?[..], [only] if only.contains("src/gone.rs"));
     Ok(())
 }
+
+#[test]
+fn link_to_a_solution_may_have_brackets_in_its_text_and_a_title() -> Result<()> {
+    let Repository { folder: _folder, workspace, all } = repository()?;
+    let page = "See [`log[0]`](../tests/projects/consensus \"A (short) one\").";
+    fs::write(workspace.root.join("docs/projects.md"), page)?;
+
+    let tree = handout::derive(&workspace, &all, &["wal".to_owned()])?;
+    assert_eq!(text(&tree, "docs/projects.md")?, "See `log[0]`.");
+    Ok(())
+}
