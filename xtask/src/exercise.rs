@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
-use source::Function;
+use source::{Function, Functions};
 
 use crate::{
     LAYERS, Workspace,
@@ -181,7 +181,9 @@ impl Exercise {
     /// Returns whether the exercise is set up. It is not if git has put the bodies back.
     fn is_started(&self) -> bool {
         let bodies = |files| self.functions(&files, |function| function.body).ok();
-        self.is_handout || bodies(self.saved()) != bodies(self.current())
+        let saved = self.saved();
+        let current = self.current();
+        self.is_handout || (saved != current && bodies(saved) != bodies(current))
     }
 
     fn is_unwritten(&self) -> bool {
@@ -213,8 +215,9 @@ impl Exercise {
         let mut parts = String::new();
         for ExerciseFile { path, write, remove } in self.files() {
             let text = text(files, &path)?;
+            let functions = Functions::parse(text).context(path.clone())?;
             for name in write.iter().chain(remove) {
-                parts += &format!("{}\n", &text[part(source::find(text, name)?)]);
+                parts += &format!("{}\n", &text[part(functions.find(name).context(path.clone())?)]);
             }
         }
         Ok(parts)

@@ -5,14 +5,20 @@
 
 use std::{fmt, fs, path::Path, process::Command, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use serde::Serialize;
+use syn::{
+    Stmt,
+    spanned::Spanned,
+    visit::{self, Visit},
+};
 
 use crate::{
     depth::Depth,
     markdown::Page,
     process::{ProcessOutput, run_with_timeout, with_cpu_limit},
     programs::{MUTANT_VARIABLE, Program},
+    rust,
 };
 
 // What `simulator` prints at the start of a line.
@@ -131,7 +137,11 @@ impl<'a> TestRun<'a> {
                 message = rest;
                 (rule, String::new())
             }
-            None => (format!("{}.", behavior(self.name)), self.source(place)),
+            None => {
+                let source = self.source(place);
+                let source = source.unwrap_or_else(|error| format!("cannot quote {error:#}\n"));
+                (format!("{}.", behavior(self.name)), source)
+            }
         };
 
         let replay = self.replay_command(output);
@@ -158,19 +168,18 @@ impl<'a> TestRun<'a> {
     }
 
     /// Quotes the test as far as it has run, and the statement at `place` if that is elsewhere.
-    fn source(&self, place: Option<Place<'_>>) -> String {
+    fn source(&self, place: Option<Place<'_>>) -> Result<String> {
         let root = self.program.root();
         let mut text = String::new();
-        if let Some(test) = self.program.outline().into_iter().find(|test| test.name == self.name) {
+        if let Some(test) = self.program.outline()?.iter().find(|test| test.name == self.name) {
             let file = File::read(root, &test.file);
-            let above = file.lines[..test.line - 1].iter().rev();
-            let first = test.line - above.take_while(|line| line.starts_with(['/', '#'])).count();
-            let last = file.find(test.line, |line| line == "}");
+            let first = test.first_line;
+            let last = test.last_line;
             if let Some(Place { path, line }) = place
                 && path == test.file
                 && (first..last).contains(&line)
             {
-                return file.quote(first, file.statement_end(line), Some(line));
+                return Ok(file.quote(first, file.statement_end(line)?, Some(line)));
             }
             text = file.quote(first, last, None);
         }
@@ -179,9 +188,9 @@ impl<'a> TestRun<'a> {
             && !path.starts_with("crates/tools/simulator/")
         {
             let file = File::read(root, path);
-            text += &file.quote(line, file.statement_end(line), Some(line));
+            text += &file.quote(line, file.statement_end(line)?, Some(line));
         }
-        text
+        Ok(text)
     }
 }
 
@@ -322,29 +331,46 @@ fn leading_repetition(text: &str) -> Option<Repetition<'_>> {
 /// A source file. Its lines are numbered from 1.
 struct File<'a> {
     path: &'a str,
-    lines: Vec<String>,
+    text: String,
 }
 
 impl<'a> File<'a> {
     fn read(root: &Path, path: &'a str) -> Self {
-        let text = fs::read_to_string(root.join(path)).unwrap_or_default();
-        Self { path, lines: text.lines().map(str::to_owned).collect() }
+        Self { path, text: fs::read_to_string(root.join(path)).unwrap_or_default() }
     }
 
-    fn find(&self, from: usize, is_wanted: impl Fn(&str) -> bool) -> usize {
-        from + self.lines.iter().skip(from - 1).position(|line| is_wanted(line)).unwrap_or(0)
-    }
-
-    fn statement_end(&self, first: usize) -> usize {
-        self.find(first, |line| line.ends_with([';', '}'])).min(first + MAX_STATEMENT_LINES - 1)
+    /// Returns the last line that is shown of the statement at `line`.
+    fn statement_end(&self, line: usize) -> Result<usize> {
+        let mut statement = StatementEnd { line, end: line };
+        let source = rust::Source::parse(&self.text).context(self.path.to_owned())?;
+        statement.visit_file(&source.syntax);
+        Ok(statement.end.min(line + MAX_STATEMENT_LINES - 1))
     }
 
     fn quote(&self, first: usize, last: usize, failed: Option<usize>) -> String {
         let mut text = format!("{}:{}\n", self.path, failed.unwrap_or(first));
-        for (number, line) in (1..=last).zip(&self.lines).skip(first - 1) {
+        for (number, line) in (1..=last).zip(self.text.lines()).skip(first - 1) {
             text += &format!("{} {line}\n", if failed == Some(number) { '>' } else { ' ' });
         }
         text
+    }
+}
+
+/// Finds the end of the statement that begins on `line`, or else of the innermost one around it.
+struct StatementEnd {
+    line: usize,
+    end: usize,
+}
+
+impl Visit<'_> for StatementEnd {
+    fn visit_stmt(&mut self, statement: &Stmt) {
+        let span = statement.span();
+        if (span.start().line..=span.end().line).contains(&self.line) {
+            self.end = span.end().line;
+            if span.start().line < self.line {
+                visit::visit_stmt(self, statement);
+            }
+        }
     }
 }
 
@@ -444,5 +470,21 @@ mod tests {
         for marker in [EVENT, NEW_RUN, REPLAY, LAB, DIFFERS] {
             assert!(source.concat().contains(&format!("!(\"{marker}")), "{marker}");
         }
+    }
+
+    #[test]
+    fn quote_ends_with_the_failed_statement_or_else_with_the_test() -> Result<()> {
+        let root = tempfile::tempdir()?;
+        let text = "fn a() {\n    check(\"{\n}\n\");\n    later();\n}\n";
+        fs::create_dir_all(root.path().join("tests/it"))?;
+        fs::write(root.path().join("tests/it/main.rs"), text)?;
+        let program = Program::of_scripts(root.path());
+        let run = TestRun::new(&program, "a");
+
+        let failed = run.source(Some(Place { path: "tests/it/main.rs", line: 2 }))?;
+        assert!(failed.ends_with("\");\n"), "{failed}");
+        let whole = run.source(None)?;
+        assert!(whole.ends_with("later();\n  }\n"), "{whole}");
+        Ok(())
     }
 }

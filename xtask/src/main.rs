@@ -22,6 +22,7 @@ mod project;
 mod project_table;
 mod quotes;
 mod replay;
+mod rust;
 mod test_all;
 mod test_layer;
 mod tidy;

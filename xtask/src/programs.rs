@@ -5,6 +5,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::OnceLock,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -50,6 +51,8 @@ pub(crate) struct Program {
     pub(crate) is_library: bool,
     /// The binaries of the package by their names, which its tests may start.
     pub(crate) binaries: BTreeMap<String, PathBuf>,
+    /// Read at its first use, and kept because each failed test needs it again.
+    outline: OnceLock<Vec<outline::Function>>,
 }
 
 impl Program {
@@ -63,6 +66,7 @@ impl Program {
             folder: folder.to_owned(),
             is_library: false,
             binaries: BTreeMap::new(),
+            outline: OnceLock::new(),
         }
     }
 
@@ -97,9 +101,13 @@ impl Program {
     }
 
     /// Returns the functions of the package's integration tests, in source order.
-    pub(crate) fn outline(&self) -> Vec<outline::Function> {
+    pub(crate) fn outline(&self) -> Result<&[outline::Function]> {
+        if let Some(functions) = self.outline.get() {
+            return Ok(functions);
+        }
         let folder = self.folder.strip_prefix(self.root()).unwrap_or(&self.folder);
-        outline::read(self.root(), &folder.join("tests/it"))
+        let functions = outline::read(self.root(), &folder.join("tests/it"))?;
+        Ok(self.outline.get_or_init(|| functions))
     }
 
     /// Returns the full names of the tests that `filter` selects.
@@ -189,6 +197,7 @@ fn program_of(test: &Artifact, artifacts: &[Artifact], packages: &[Package]) -> 
         folder: folder.into(),
         is_library: test.target.is_lib(),
         binaries: binaries_of(&package.id, artifacts),
+        outline: OnceLock::new(),
     })
 }
 

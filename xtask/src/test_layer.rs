@@ -284,7 +284,7 @@ fn skip_after_failure(
 fn ordered_tests<'a>(programs: impl Iterator<Item = &'a Program>) -> Result<Vec<Test<'a>>> {
     let mut tests = Vec::new();
     for program in programs {
-        let outline = program.outline();
+        let outline = program.outline()?;
         let ignored = program.list(&["--ignored"])?;
         let names = program.list(&["--skip", TIMING_PREFIX])?;
 

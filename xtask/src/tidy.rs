@@ -1,6 +1,7 @@
 //! `cargo xtask tidy`: checks of the repository that neither the compiler nor clippy makes.
 
 mod allowed;
+mod doc_comments;
 mod features;
 mod imports;
 mod layer_errors;
@@ -17,7 +18,7 @@ use cargo_metadata::{DependencyKind, Package};
 
 use crate::{
     Workspace, crate_folder, exercise, figures, metadata, programs::LONG, project_table::SOLUTIONS,
-    test_layer::judged_crates, tree::read_tree,
+    rust, test_layer::judged_crates, tree::read_tree,
 };
 
 /// The longest Rust file, in lines.
@@ -48,7 +49,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         files.push((path.to_owned(), text));
     }
 
-    findings.extend(imports::mutual_imports(&files));
+    findings.extend(check_rust(&files));
     findings.extend(exercise::findings(workspace)?);
     findings.extend(pages::check(&workspace.root, &files));
     findings.extend(figures::findings(&read_tree(workspace)?));
@@ -82,8 +83,27 @@ fn check_file(path: &str, text: &str) -> Vec<String> {
         ));
     }
     findings.extend(layer_errors::check(path, text));
-    findings.extend(packed_lets::check(path, text));
-    findings.extend(prose::check(path, text));
+    if path.ends_with(".md") {
+        findings.extend(packed_lets::check_page(path, text));
+    }
+    findings
+}
+
+/// Makes the checks that need the syntax of the Rust files.
+fn check_rust(files: &Files) -> Vec<String> {
+    let mut findings = Vec::new();
+    let mut sources = Vec::new();
+    for (path, text) in files.iter().filter(|(path, _)| path.ends_with(".rs")) {
+        match rust::Source::parse(text) {
+            Ok(source) => {
+                findings.extend(packed_lets::check(path, &source));
+                findings.extend(prose::check(path, &source));
+                sources.push((path.as_str(), source.syntax));
+            }
+            Err(error) => findings.push(format!("{path}: {error}")),
+        }
+    }
+    findings.extend(imports::mutual_imports(&sources));
     findings
 }
 

@@ -1,44 +1,95 @@
-//! Finds and removes functions in source that rustfmt has formatted.
+//! Finds and removes functions in a source file.
 
 use std::ops::Range;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
+use proc_macro2::Span;
+use syn::{
+    Attribute, Block, ImplItemFn, ItemFn, ReturnType, Signature, TraitItemFn, Type, TypeParamBound,
+    spanned::Spanned,
+    visit::{self, Visit},
+};
 
-/// The place of a function, as byte offsets of whole lines.
+use crate::rust;
+
+/// A function with a body. Its places are byte offsets.
+#[derive(Clone)]
 pub(super) struct Function {
-    /// From its doc comment to its closing brace.
+    name: String,
+    /// The lines from its doc comment to its closing brace.
     pub(super) whole: Range<usize>,
-    /// The lines between its braces.
+    /// What is between its braces.
     pub(super) body: Range<usize>,
-    indent: usize,
+    /// The white space before its signature.
+    indent: String,
+    has_docs: bool,
+    is_iterator: bool,
 }
 
-/// Finds the only function that is called `name`.
-pub(super) fn find(text: &str, name: &str) -> Result<Function> {
-    let head = format!("fn {name}");
-    let starts = text.match_indices(&head).map(|(at, _)| at);
-    let starts: Vec<_> =
-        starts.filter(|at| text[at + head.len()..].starts_with(['(', '<'])).collect();
-    ensure!(starts.len() == 1, "`{head}` occurs {} times; undo that change first", starts.len());
+/// The functions of a file, at any depth.
+pub(super) struct Functions<'a> {
+    text: &'a str,
+    all: Vec<Function>,
+}
 
-    // The comments and attributes above the signature belong to the function.
-    let start = text[..starts[0]].rfind('\n').map_or(0, |at| at + 1);
-    let above = text[..start].split_inclusive('\n').rev();
-    let docs = above.take_while(|line| line.trim_start().starts_with(['/', '#']));
-    let docs_bytes: usize = docs.map(str::len).sum();
+impl<'a> Functions<'a> {
+    pub(super) fn parse(text: &'a str) -> Result<Self> {
+        let mut functions = Self { text, all: Vec::new() };
+        functions.visit_file(&rust::Source::parse(text)?.syntax);
+        Ok(functions)
+    }
 
-    // The function ends at the first brace that has the indentation of its signature.
-    let rest = &text[start..];
-    let indent = rest.len() - rest.trim_start().len();
-    let closing = format!("\n{:indent$}}}\n", "");
-    let (Some(open), Some(close)) = (rest.find("{\n"), rest.find(&closing)) else {
-        bail!("`{head}` is not formatted; run `cargo fmt`");
-    };
+    /// Finds the only function that is called `name`.
+    pub(super) fn find(&self, name: &str) -> Result<Function> {
+        let found: Vec<_> = self.all.iter().filter(|function| function.name == name).collect();
+        ensure!(
+            found.len() == 1,
+            "`fn {name}` occurs {} times; undo that change first",
+            found.len()
+        );
+        Ok(found[0].clone())
+    }
 
-    Ok(Function {
-        whole: start - docs_bytes..start + close + closing.len(),
-        body: start + open + 2..start + close + 1,
-        indent,
+    fn add(&mut self, item: Span, attributes: &[Attribute], signature: &Signature, body: &Block) {
+        let braces = body.brace_token.span;
+        let start = rust::line_start(self.text, signature.fn_token.span.byte_range().start);
+        self.all.push(Function {
+            name: signature.ident.to_string(),
+            whole: rust::whole_lines(self.text, item),
+            body: braces.open().byte_range().end..braces.close().byte_range().start,
+            indent: self.text[start..].chars().take_while(|c| c.is_whitespace()).collect(),
+            has_docs: attributes.iter().any(|attribute| attribute.path().is_ident("doc")),
+            is_iterator: returns_iterator(signature),
+        });
+    }
+}
+
+impl Visit<'_> for Functions<'_> {
+    fn visit_item_fn(&mut self, item: &ItemFn) {
+        self.add(item.span(), &item.attrs, &item.sig, &item.block);
+        visit::visit_item_fn(self, item);
+    }
+
+    fn visit_impl_item_fn(&mut self, item: &ImplItemFn) {
+        self.add(item.span(), &item.attrs, &item.sig, &item.block);
+        visit::visit_impl_item_fn(self, item);
+    }
+
+    fn visit_trait_item_fn(&mut self, item: &TraitItemFn) {
+        if let Some(body) = &item.default {
+            self.add(item.span(), &item.attrs, &item.sig, body);
+        }
+        visit::visit_trait_item_fn(self, item);
+    }
+}
+
+/// Returns whether a function returns `impl Iterator`.
+fn returns_iterator(signature: &Signature) -> bool {
+    let ReturnType::Type(_, returned) = &signature.output else { return false };
+    let Type::ImplTrait(returned) = &**returned else { return false };
+    returned.bounds.iter().any(|bound| {
+        let TypeParamBound::Trait(bound) = bound else { return false };
+        bound.path.segments.last().is_some_and(|segment| segment.ident == "Iterator")
     })
 }
 
@@ -46,19 +97,19 @@ pub(super) fn find(text: &str, name: &str) -> Result<Function> {
 pub(super) fn blank(text: &str, write: &[String], remove: &[String]) -> Result<String> {
     let mut text = text.to_owned();
     for name in write {
-        let Function { whole, body, indent } = find(&text, name)?;
-        let head = &text[whole.start..body.start];
-        ensure!(
-            head.trim_start().starts_with("///"),
-            "`fn {name}` needs docs that say what to write"
-        );
+        let Function { body, indent, has_docs, is_iterator, .. } =
+            Functions::parse(&text)?.find(name)?;
+        ensure!(has_docs, "`fn {name}` needs docs that say what to write");
         // The compiler cannot infer an iterator from `todo!`.
-        let cast = if head.contains("-> impl Iterator") { " as std::iter::Empty<_>" } else { "" };
-        text.replace_range(body, &format!("{:indent$}    todo!(\"write `{name}`\"){cast}\n", ""));
+        let cast = if is_iterator { " as std::iter::Empty<_>" } else { "" };
+        text.replace_range(
+            body,
+            &format!("\n{indent}    todo!(\"write `{name}`\"){cast}\n{indent}"),
+        );
     }
 
     for name in remove {
-        let mut whole = find(&text, name)?.whole;
+        let mut whole = Functions::parse(&text)?.find(name)?.whole;
         // The empty line before the function goes too.
         if text[..whole.start].ends_with("\n\n") {
             whole.start -= 1;

@@ -208,3 +208,40 @@ fn link_to_a_solution_may_have_brackets_in_its_text_and_a_title() -> Result<()> 
     assert_eq!(text(&tree, "docs/projects.md")?, "See `log[0]`.");
     Ok(())
 }
+
+/// Returns `source` after the exercise on `idea` and `helper` is set up.
+fn set_up(source: &str) -> Result<String> {
+    let Repository { folder: _folder, workspace: Workspace { root, .. }, all } = repository()?;
+    fs::write(root.join(FILE), source)?;
+    all[0].start()?;
+    Ok(fs::read_to_string(root.join(FILE))?)
+}
+
+#[test]
+fn brace_in_a_string_does_not_end_a_function() -> Result<()> {
+    let source = "/// Does it.\nfn idea() {\n    \"é\n}\n\";\n}\n\nfn helper() {\n}\n";
+    assert_eq!(set_up(source)?, "/// Does it.\nfn idea() {\n    todo!(\"write `idea`\")\n}\n");
+    Ok(())
+}
+
+#[test]
+fn function_may_have_any_layout_and_its_name_may_be_in_a_comment() -> Result<()> {
+    let source =
+        "/// Calls fn helper().\nfn idea() { if a {\n}\n  }\nfn helper() {} fn kept() {}\n";
+    let blank =
+        "/// Calls fn helper().\nfn idea() {\n    todo!(\"write `idea`\")\n}\n fn kept() {}\n";
+    assert_eq!(set_up(source)?, blank);
+    Ok(())
+}
+
+#[test]
+fn file_that_does_not_parse_is_reported_with_its_line_and_the_cause() {
+    for (source, expected) in [
+        (SOLVED.replace("true", "let = 1;"), "line 12: expected"),
+        (SOLVED.replace("true", "(true"), "line 13: a bracket"),
+        (format!("{SOLVED}fn unfinished()"), "line 19: unexpected end of input"),
+    ] {
+        let error = format!("{:#}", set_up(&source).unwrap_err());
+        assert!(error.starts_with(FILE) && error.contains(expected), "{error}");
+    }
+}

@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use syn::{Item, UseTree};
+
 /// A module or an item, starting with the name of its crate.
-type ItemPath<'a> = Vec<&'a str>;
+type ItemPath = Vec<String>;
 
 /// The number of re-exports that are followed from an import to the item's own module.
 const MAX_REEXPORTS: usize = 4;
@@ -14,15 +16,15 @@ const MAX_REEXPORTS: usize = 4;
 /// A source file of a crate.
 struct Module<'a> {
     file: &'a str,
-    imports: Vec<ItemPath<'a>>,
+    imports: Vec<ItemPath>,
 }
 
-type Modules<'a> = BTreeMap<ItemPath<'a>, Module<'a>>;
+type Modules<'a> = BTreeMap<ItemPath, Module<'a>>;
 
 /// A module, and a module that it imports.
-type Edge<'a> = (&'a [&'a str], &'a [&'a str]);
+type Edge<'a> = (&'a [String], &'a [String]);
 
-pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
+pub(super) fn mutual_imports(files: &[(&str, syn::File)]) -> Vec<String> {
     let modules = read_modules(files);
     let mut edges = BTreeSet::new();
     for (from, module) in &modules {
@@ -43,7 +45,7 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
 
     let sibling_edges = edges.iter().filter_map(|(from, to)| between_siblings(from, to)).collect();
     for (path, module) in &modules {
-        let is_forbidden = match path[0] {
+        let is_forbidden = match path[0].as_str() {
             "synod" => is_in_cycle(path, &edges),
             "xtask" => is_in_cycle(path, &sibling_edges),
             _ => false,
@@ -58,15 +60,15 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
 /// Returns an import as one between two siblings: `a::x` imports `b::y`, so `a` imports `b`.
 ///
 /// Returns `None` if one of the modules contains the other.
-fn between_siblings<'a>(from: &'a [&'a str], to: &'a [&'a str]) -> Option<Edge<'a>> {
+fn between_siblings<'a>(from: &'a [String], to: &'a [String]) -> Option<Edge<'a>> {
     let depth = from.iter().zip(to).position(|(from, to)| from != to)?;
     Some((&from[..=depth], &to[..=depth]))
 }
 
 /// Returns the modules in the `src` folders of all crates.
-fn read_modules(files: &[(String, String)]) -> Modules<'_> {
+fn read_modules<'a>(files: &[(&'a str, syn::File)]) -> Modules<'a> {
     let mut modules = BTreeMap::new();
-    for (path, text) in files {
+    for (path, syntax) in files {
         let Some((folder, file)) =
             path.strip_suffix(".rs").and_then(|path| path.split_once("/src/"))
         else {
@@ -79,17 +81,14 @@ fn read_modules(files: &[(String, String)]) -> Modules<'_> {
         let name = folder.rsplit('/').next().unwrap_or(folder);
         let root = if name == "xtask" { "main" } else { "lib" };
         let parts = file.split('/').filter(|part| ![root, "mod"].contains(part));
-        let module: Vec<_> = [name].into_iter().chain(parts).collect();
-        modules.insert(module.clone(), Module { file: path, imports: imports(&module, text) });
+        let module: Vec<_> = [name].into_iter().chain(parts).map(str::to_owned).collect();
+        modules.insert(module.clone(), Module { file: path, imports: imports(&module, syntax) });
     }
     modules
 }
 
 /// Returns the module that defines `item`, after following its re-exports.
-fn defining_module<'m, 'a>(
-    modules: &'m Modules<'a>,
-    mut item: &'m ItemPath<'a>,
-) -> Option<&'m ItemPath<'a>> {
+fn defining_module<'m>(modules: &'m Modules<'_>, mut item: &'m ItemPath) -> Option<&'m ItemPath> {
     let mut hops = 0;
     loop {
         // The longest start of the item's path that names a module.
@@ -103,7 +102,7 @@ fn defining_module<'m, 'a>(
     }
 }
 
-fn is_in_cycle<'a>(start: &'a [&'a str], edges: &BTreeSet<Edge<'a>>) -> bool {
+fn is_in_cycle<'a>(start: &'a [String], edges: &BTreeSet<Edge<'a>>) -> bool {
     let mut reached = BTreeSet::new();
     let mut pending = vec![start];
     while let Some(module) = pending.pop() {
@@ -117,49 +116,60 @@ fn is_in_cycle<'a>(start: &'a [&'a str], edges: &BTreeSet<Edge<'a>>) -> bool {
     reached.contains(start)
 }
 
-/// Returns the items that the unindented `use` declarations of `module` name.
-fn imports<'a>(module: &[&'a str], text: &'a str) -> Vec<ItemPath<'a>> {
-    let starts = ["\nuse ", "\npub use ", "\npub(crate) use ", "\npub(super) use "];
+/// Returns the items that the `use` declarations at the top level of `module` name.
+fn imports(module: &[String], syntax: &syn::File) -> Vec<ItemPath> {
     let mut items = Vec::new();
-    for rest in starts.iter().flat_map(|start| text.split(start).skip(1)) {
-        // The path before each brace that is still open.
-        let mut prefixes = vec![module.to_vec()];
-        let tree = rest.split_inclusive(';').next().unwrap_or_default();
-        for piece in tree.split_inclusive(['{', '}', ',', ';']) {
-            let names = piece.trim_end_matches(['{', '}', ',', ';']).split_whitespace().next();
-            let mut path = prefixes.last().cloned().unwrap_or_default();
-            for name in names.unwrap_or_default().split("::") {
-                match name {
-                    "crate" => path.truncate(1),
-                    "super" => {
-                        path.pop();
-                    }
-                    "self" | "" => {}
-                    _ => path.push(name),
-                }
-            }
-
-            if piece.ends_with('{') {
-                prefixes.push(path);
-            } else if names.is_some() {
-                items.push(path);
-            }
-            if piece.ends_with('}') {
-                prefixes.pop();
-            }
+    for item in &syntax.items {
+        if let Item::Use(declaration) = item {
+            add_imports(&declaration.tree, module.to_vec(), &mut items);
         }
     }
     items
 }
 
+/// Adds the items that `tree` names, starting from the module `path`.
+fn add_imports(tree: &UseTree, path: ItemPath, items: &mut Vec<ItemPath>) {
+    match tree {
+        UseTree::Path(tree) => {
+            add_imports(&tree.tree, follow(path, &tree.ident.to_string()), items);
+        }
+        UseTree::Name(tree) => items.push(follow(path, &tree.ident.to_string())),
+        UseTree::Rename(tree) => items.push(follow(path, &tree.ident.to_string())),
+        UseTree::Glob(_) => items.push(follow(path, "*")),
+        UseTree::Group(group) => {
+            for tree in &group.items {
+                add_imports(tree, path.clone(), items);
+            }
+        }
+    }
+}
+
+/// Returns what `name` means in the module `path`.
+fn follow(mut path: ItemPath, name: &str) -> ItemPath {
+    match name {
+        "crate" => path.truncate(1),
+        "super" => {
+            path.pop();
+        }
+        "self" => {}
+        _ => path.push(name.to_owned()),
+    }
+    path
+}
+
 #[cfg(test)]
 mod tests {
+    fn findings(files: &[(String, String)]) -> Vec<String> {
+        let parsed = files.iter().map(|(path, text)| (&**path, syn::parse_file(text).unwrap()));
+        super::mutual_imports(&parsed.collect::<Vec<_>>())
+    }
+
     #[test]
     fn longer_cycle_in_the_binary_is_found() {
         let files = [("a", "b"), ("b", "c"), ("c", "a"), ("d", "a")].map(|(name, used)| {
             (format!("crates/store/synod/src/{name}.rs"), format!("\nuse crate::{used};"))
         });
-        assert_eq!(super::mutual_imports(&files).len(), 3);
+        assert_eq!(findings(&files).len(), 3);
     }
 
     #[test]
@@ -173,7 +183,7 @@ mod tests {
         ];
         let files = files.map(|(name, text)| (format!("crates/x/src/{name}.rs"), text.to_owned()));
         let expected = "crates/x/src/a.rs and crates/x/src/b.rs import each other";
-        assert_eq!(super::mutual_imports(&files), [expected]);
+        assert_eq!(findings(&files), [expected]);
     }
 
     #[test]
@@ -190,6 +200,13 @@ mod tests {
         let files = files.map(|(name, text)| (format!("xtask/src/{name}.rs"), text.to_owned()));
         let expected =
             ["a", "b", "c"].map(|name| format!("xtask/src/{name}.rs is in an import cycle"));
-        assert_eq!(super::mutual_imports(&files), expected);
+        assert_eq!(findings(&files), expected);
+    }
+
+    #[test]
+    fn import_counts_on_the_first_line_and_after_a_comment() {
+        let files = [("a", "use crate::b;"), ("b", "\nuse crate::{\n    // Why.\n    a,\n};")];
+        let files = files.map(|(name, text)| (format!("crates/x/src/{name}.rs"), text.to_owned()));
+        assert_eq!(findings(&files).len(), 1);
     }
 }

@@ -1,5 +1,14 @@
 //! The rules for doc comments that a program can check. `docs/guides/contributing.md` has all rules.
 
+use std::collections::BTreeSet;
+
+use syn::{
+    Attribute, Field, ItemEnum, ItemStruct, Path, Token, punctuated::Punctuated, visit::Visit,
+};
+
+use super::doc_comments::{self, DocComment};
+use crate::rust::Source;
+
 /// The maximum number of words in the first sentence of a doc comment.
 const MAX_SUMMARY_WORDS: usize = 25;
 
@@ -9,70 +18,76 @@ const HELP_VERBS: &str = "Acquire Add Admit Advertise Allow Append Build Change 
     Listen Load Make Measure Move Pass Print Promote Put Read Remove Replace Resolve Retry Rewrite Run \
     Save Search Select Serve Set Show Split Start Stop Sync Take Turn Use Verify Wait Write";
 
+/// The traits whose types make up a command line.
+const CLAP_TRAITS: [&str; 3] = ["Parser", "Args", "Subcommand"];
+
 /// Returns the findings for one file, each with its path and line number.
-pub(super) fn check(path: &str, text: &str) -> Vec<String> {
-    if !path.ends_with(".rs") {
-        return Vec::new();
-    }
+pub(super) fn check(path: &str, source: &Source) -> Vec<String> {
+    let mut help = HelpLines::default();
+    help.visit_file(&source.syntax);
 
     let mut findings = Vec::new();
-    let mut report = |index: usize, text| findings.push(format!("{path}:{}: {text}", index + 1));
-    let lines: Vec<&str> = text.lines().collect();
-    for doc in doc_comments(&lines) {
-        if first_sentence_words(&doc.summary) > MAX_SUMMARY_WORDS {
-            report(doc.index, format!("shorten the first sentence to {MAX_SUMMARY_WORDS} words"));
+    for DocComment { line, lines } in doc_comments::find(&source.tokens) {
+        let mut report = |text| findings.push(format!("{path}:{line}: {text}"));
+        let summary = lines.split(String::is_empty).next().unwrap_or_default().join(" ");
+        if first_sentence_words(&summary) > MAX_SUMMARY_WORDS {
+            report(format!("shorten the first sentence to {MAX_SUMMARY_WORDS} words"));
         }
-        let first = doc.summary.split([' ', ',', '.', ':']).next().unwrap_or_default();
-        if doc.is_help && !HELP_VERBS.split(' ').any(|verb| verb == first) {
-            report(
-                doc.index,
-                format!("start the help with a verb, or add \"{first}\" to HELP_VERBS"),
-            );
+        let first = summary.split([' ', ',', '.', ':']).next().unwrap_or_default();
+        if help.0.contains(&line) && !HELP_VERBS.split(' ').any(|verb| verb == first) {
+            report(format!("start the help with a verb, or add \"{first}\" to HELP_VERBS"));
         }
     }
     findings
 }
 
-struct DocComment {
-    /// The index of the first line.
-    index: usize,
-    /// The first paragraph.
-    summary: String,
-    /// Whether clap prints the comment as the help of a command, flag or argument.
-    is_help: bool,
-}
+/// The lines of the attributes above each command, flag and argument, whose doc comments clap prints.
+#[derive(Default)]
+struct HelpLines(BTreeSet<usize>);
 
-/// Finds the doc comments in Rust code that rustfmt has formatted.
-fn doc_comments(lines: &[&str]) -> Vec<DocComment> {
-    let mut docs = Vec::new();
-    let mut is_in_clap_type = false;
-    for (index, line) in lines.iter().enumerate() {
-        // A top-level type extends from its `derive` to the next unindented brace.
-        if line.starts_with("#[derive(") || *line == "}" {
-            is_in_clap_type =
-                ["Parser", "Args", "Subcommand"].iter().any(|name| line.contains(name));
-        }
-
-        if doc_text(line).is_none() || (index > 0 && doc_text(lines[index - 1]).is_some()) {
-            continue;
-        }
-
-        let comment: Vec<_> = lines[index..].iter().map_while(|line| doc_text(line)).collect();
-        let summary = comment.split(|line| line.is_empty()).next().unwrap_or_default().join(" ");
-        let next = lines.get(index + comment.len()).map_or("", |line| line.trim());
-        // clap does not print the comment of a field that only includes another type. `subcommand`
-        // can also mark a variant, whose comment is printed; only a field has a colon.
-        let is_hidden = next == "#[command(flatten)]"
-            || (next == "#[command(subcommand)]"
-                && lines.get(index + comment.len() + 1).is_some_and(|item| item.contains(": ")));
-        docs.push(DocComment { index, summary, is_help: is_in_clap_type && !is_hidden });
+impl HelpLines {
+    fn add(&mut self, attributes: &[Attribute]) {
+        self.0.extend(attributes.iter().map(|attribute| attribute.pound_token.span.start().line));
     }
-    docs
+
+    fn add_fields<'a>(&mut self, fields: impl IntoIterator<Item = &'a Field>) {
+        for field in fields {
+            // clap does not print the comment of a field that only includes another type.
+            if !has_argument(&field.attrs, "command", &["flatten", "subcommand"]) {
+                self.add(&field.attrs);
+            }
+        }
+    }
 }
 
-fn doc_text(line: &str) -> Option<&str> {
-    let line = line.trim_start();
-    line.strip_prefix("///").or_else(|| line.strip_prefix("//!")).map(str::trim)
+impl Visit<'_> for HelpLines {
+    fn visit_item_struct(&mut self, item: &ItemStruct) {
+        if has_argument(&item.attrs, "derive", &CLAP_TRAITS) {
+            self.add_fields(&item.fields);
+        }
+    }
+
+    fn visit_item_enum(&mut self, item: &ItemEnum) {
+        if !has_argument(&item.attrs, "derive", &CLAP_TRAITS) {
+            return;
+        }
+        for variant in &item.variants {
+            if !has_argument(&variant.attrs, "command", &["flatten"]) {
+                self.add(&variant.attrs);
+            }
+            self.add_fields(&variant.fields);
+        }
+    }
+}
+
+/// Returns whether the attribute `name` lists one of `wanted`, as `#[derive(clap::Args)]` lists `Args`.
+fn has_argument(attributes: &[Attribute], name: &str, wanted: &[&str]) -> bool {
+    let attributes = attributes.iter().filter(|attribute| attribute.path().is_ident(name));
+    let lists = attributes.filter_map(|attribute| {
+        attribute.parse_args_with(Punctuated::<Path, Token![,]>::parse_terminated).ok()
+    });
+    let mut segments = lists.flatten().flat_map(|path| path.segments);
+    segments.any(|segment| wanted.iter().any(|wanted| segment.ident == wanted))
 }
 
 fn first_sentence_words(paragraph: &str) -> usize {
@@ -82,6 +97,10 @@ fn first_sentence_words(paragraph: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn check(path: &str, text: &str) -> Vec<String> {
+        super::check(path, &Source::parse(text).unwrap())
+    }
 
     #[test]
     fn first_sentence_is_counted_across_lines() {
@@ -97,5 +116,11 @@ mod tests {
                     /// Shared flags.\n#[command(flatten)]\nc: C,\n}\n/// A type.\nstruct C;";
         let findings = check("a.rs", code);
         assert!(findings.len() == 1 && findings[0].starts_with("a.rs:5: "), "{findings:?}");
+    }
+
+    #[test]
+    fn help_is_found_below_a_derive_of_several_lines() {
+        let code = "#[derive(\nDebug,\nclap::Args,\n)]\nstruct A {\n/// The size.\na: u8,\n}";
+        assert_eq!(check("a.rs", code).len(), 1);
     }
 }
