@@ -29,7 +29,7 @@ const LAB: &str = "watch it in the lab: ";
 pub(crate) const DIFFERS: &str = "differs: ";
 
 /// The page whose tables say what each invariant requires.
-const INVARIANTS: &str = "docs/reference/testing.md";
+const INVARIANTS: &str = "docs/reference/invariants.md";
 
 /// The CPU time of the run that prints the events.
 const TRACE_CPU_LIMIT: Duration = Duration::from_secs(60);
@@ -212,10 +212,9 @@ fn failed_seed(output: &ProcessOutput) -> Option<u64> {
 /// Returns the invariant whose name starts `message`, as a sentence, and the rest of the message.
 fn invariant(page: &str, message: &str) -> Option<(String, String)> {
     let (name, rest) = message.split_once(": ")?;
-    let page = Page::parse(page);
-    let section = page.sections().into_iter().find(|section| section.title == "Invariants")?;
-    let row = page.rows(&section.range).into_iter().find(|row| page.content(row[0]) == name)?;
-    Some((format!("{} ({name}).", page.content(row.get(1)?)), rest.to_owned()))
+    let parsed = Page::parse(page);
+    let row = parsed.rows(&(0..page.len())).into_iter().find(|row| parsed.content(row[0]) == name)?;
+    Some((format!("{} ({name}).", parsed.content(row.get(1)?)), rest.to_owned()))
 }
 
 /// What a test has printed in the run that failed.

@@ -30,10 +30,7 @@ const TESTS: [(&str, &str); 9] = [
 fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
     let root = tempfile::tempdir()?;
     let others = [
-        (
-            "docs/reference/testing.md",
-            "## Invariants\n| a | b |\n|---|---|\n| quorum | a majority votes |\n",
-        ),
+        ("docs/reference/invariants.md", "| a | b |\n|---|---|\n| quorum | a majority votes |\n"),
         ("tests/it/main.rs", "/// Why.\nfn sum_is_kept() {\n    fails();\n    later();\n}\n"),
     ];
     for (path, text) in TESTS.iter().chain(&others) {

@@ -28,7 +28,7 @@ const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The virtual time after which `until` fails.
 const UNTIL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The page whose tables say what each invariant requires.
-const INVARIANTS: &str = include_str!("../../../../docs/reference/testing.md");
+const INVARIANTS: &str = include_str!("../../../../docs/reference/invariants.md");
 
 /// The state after an event.
 #[derive(Clone, Debug, Serialize)]
