@@ -1,5 +1,6 @@
 //! Searches over the interleavings of messages and timers on three whole cores, in a few situations
-//! and without crashes. `model_check.rs` has the complete check of agreement.
+//! and without crashes. `model_check.rs` has the complete check of agreement. A search that is cut
+//! off before its end says so in its name.
 //!
 //! Cores cannot be cloned, so each state is rebuilt by replaying the choices that led to it.
 //! `World::key` defines which states count as equal.

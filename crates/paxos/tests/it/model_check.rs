@@ -1,5 +1,9 @@
 //! A model check of the types in `paxos::agreement`, on three nodes. Each search runs to its end.
 //!
+//! Proposers compete in each search. It bounds the rounds and slots, visits every state within these
+//! bounds, and asserts that it has reached the end. At full depth, the searches together visit about
+//! 1.6 million states. The whole core has timers, and too many states for a complete search.
+//!
 //! [`Node::handle`] says what a node does, and [`check`] what must hold in every state. To see the
 //! numbers of states, run `cargo test -p paxos --test it model_check -- --nocapture`.
 //!

@@ -1,8 +1,12 @@
 //! A second model check of the types in `paxos::agreement`, in which the voters change.
 //!
 //! Five nodes have too many states for a complete search, so **this one is bounded in depth**: it
-//! visits all states within a few steps, and samples longer runs at random. [`State::apply`] says what
-//! each step does, and [`State::check`] what must hold afterwards.
+//! visits all states within four steps of a proposed change (three in a shallow run, six in a soak),
+//! and samples 4,000 runs of 150 steps. [`State::apply`] says what each step does, and
+//! [`State::check`] what must hold afterwards.
+//!
+//! The model has promotions and removals, but no founding, clocks or unsynced votes. The random runs
+//! with replacements in `testing.rs` cover those.
 //!
 //! - **Stamps.** A node adopts the membership of a request if that is newer, and serves the request
 //!   only if the two are then the same.

@@ -91,6 +91,11 @@ fn node_keeps_its_guarantees_under_random_faults() {
     assert_rare("an exceeded hold", |report| report.exceeded_holds > 0);
 }
 
+/// Covers what the model check of changes lacks: founding, clocks and unsynced votes.
+///
+/// Under faults, an operator replaces nodes that were lost for good or still run, and lets the group
+/// grow and shrink. The median run must replace three lost nodes, with 50 acknowledged operations
+/// after each.
 #[test]
 fn node_keeps_its_guarantees_while_members_are_replaced() {
     let reports = simulator::seeds(SEEDS_WITH_REPLACEMENTS, run_with_replacements);
