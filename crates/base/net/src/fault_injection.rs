@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
+    mem::MaybeUninit,
     pin::Pin,
     sync::{
         Arc, Mutex, Weak,
@@ -214,6 +215,11 @@ impl FaultInjector {
     /// Like [`set_addrs`](Self::set_addrs), but only for the node called `label`.
     pub fn set_addrs_for(&self, label: &str, name: &Addr, addrs: &[Addr]) {
         lock(&self.state).private_names.insert((label.into(), name.clone()), addrs.to_vec());
+    }
+
+    /// Undoes [`set_addrs_for`](Self::set_addrs_for).
+    pub fn forget_addrs_for(&self, label: &str, name: &Addr) {
+        lock(&self.state).private_names.remove(&(label.into(), name.clone()));
     }
 
     /// Sets how the name server of the node called `label` behaves.
@@ -547,8 +553,8 @@ impl FaultyStream {
     /// Moves the available bytes from the inner stream into the receive queue.
     fn fill_recv_queue(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while self.recv_queue.queued_bytes < MAX_BYTES_IN_TRANSIT && !self.recv_queue.is_eof {
-            let mut storage = vec![0; READ_SIZE];
-            let mut read_buf = ReadBuf::new(&mut storage);
+            let mut storage = [MaybeUninit::uninit(); READ_SIZE];
+            let mut read_buf = ReadBuf::uninit(&mut storage);
             match self.inner()?.poll_read(cx, &mut read_buf) {
                 Poll::Ready(result) => result?,
                 Poll::Pending => break,

@@ -17,6 +17,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::mpsc,
 };
+use tokio_util::io::InspectWriter;
 
 use crate::{
     Addr, Freshness, Role,
@@ -247,7 +248,22 @@ const PIPE_CAPACITY: usize = 256 * 1024;
 /// The number of unaccepted in-memory connections at which `connect` blocks.
 const BACKLOG: usize = 128;
 
+/// One end of an in-memory connection, which logs what it sends.
+type MemoryStream = InspectWriter<DuplexStream, fn(&[u8])>;
+
+impl ByteStream for MemoryStream {
+    fn role(&self) -> Role {
+        Role::Node
+    }
+}
+
+fn memory_connection(stream: DuplexStream) -> Connection {
+    Box::new(MemoryStream::new(stream, |bytes| tracing::trace!(bytes, "sent")))
+}
+
 /// An in-process network. Clones share their listeners; separately created networks are isolated.
+///
+/// No packet capture sees its traffic, so it logs each write at the level `TRACE`.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     table: Arc<Mutex<ListenerTable>>,
@@ -306,7 +322,7 @@ impl Network for MemoryNetwork {
             let sender = self.table().listeners.get(addr).cloned().ok_or_else(refused)?;
             let (client, server) = tokio::io::duplex(PIPE_CAPACITY);
             sender.send(server).await.map_err(|_| refused())?;
-            Ok(Box::new(client) as Connection)
+            Ok(memory_connection(client))
         })
     }
 }
@@ -325,7 +341,7 @@ impl Listener for MemoryListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>> {
         Box::pin(async move {
             match self.incoming.recv().await {
-                Some(stream) => Ok(Box::new(stream) as Connection),
+                Some(stream) => Ok(memory_connection(stream)),
                 // Cannot happen: the table holds a sender while this listener exists.
                 None => Err(io::ErrorKind::NotConnected.into()),
             }
