@@ -167,7 +167,12 @@ fn one_node_keeps_its_data_and_says_what_to_try() {
         signal(node.child.id(), Signal::TERM);
         let (code, log) = node.wait_for_exit();
         assert_eq!(code, 0, "{log}");
-        assert!(log.contains(r#""event":"serving""#) && log.lines().count() <= 8, "{log}");
+        assert!(log.contains(r#""event":"serving""#) && !log.contains(" ERROR "), "{log}");
+        // A node does not bury its advice in routine. A warning may be about this machine, such as its limits.
+        let news = ["this is node 1", "group 1 has its voters", "group 1 joined the sharded store"];
+        for line in log.lines().filter(|line| line.contains(" INFO ")) {
+            assert!(news.iter().any(|text| line.contains(text)), "{line} in\n{log}");
+        }
     }
     assert!(host.path("synod-data/node").is_file());
 }
