@@ -60,7 +60,7 @@ const BASE: [&str; 3] = ["protocol", "net", "table"];
 const STORE: [&str; 4] = ["datastore", "cluster", "gateway", "synod"];
 
 /// The crates in `crates/tools`.
-const TOOLS: [&str; 11] = [
+const TOOLS: [&str; 12] = [
     "simulator",
     "history-checker",
     "group-simulation",
@@ -69,6 +69,7 @@ const TOOLS: [&str; 11] = [
     "layer-suites",
     "process-cluster",
     "lab",
+    "virtual-time",
     "virtual-hardware",
     "project",
     "project-suites",

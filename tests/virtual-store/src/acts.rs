@@ -6,7 +6,8 @@ use cluster::registry::{FIRST_SET, GroupId};
 use futures_util::future::join_all;
 use protocol::Gid;
 use tokio::time::sleep;
-use virtual_hardware::{disk::Condition, event_log::tell};
+use virtual_hardware::Condition;
+use virtual_time::event_log::tell;
 
 use crate::{
     checks::retry,
@@ -135,9 +136,7 @@ impl World {
 
         let new: Vec<_> = old
             .iter()
-            .map(|machine| {
-                self.add_machine(machine.zone.get(), machine.volume.borrow().cut_power())
-            })
+            .map(|machine| self.add_machine(machine.zone.get(), machine.volume().copy(self.rng())))
             .collect();
         tell(&format!("the operator moves {} to {}", names(&old), names(&new)));
 

@@ -12,7 +12,7 @@ use tokio::{
     task::{JoinHandle, spawn_local},
     time::{Instant, sleep},
 };
-use virtual_hardware::event_log::tell;
+use virtual_time::event_log::tell;
 
 use crate::{
     machine::Machine,
@@ -57,7 +57,7 @@ impl World {
             .map(|machine| machine.addr.clone())
             .collect();
         let list = addrs.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
-        let network = self.add_host(&format!("client{}", self.hosts().len()));
+        let network = self.add_host(&format!("client{}", self.hardware.names().len()));
         let client = retry(async || Client::connect_over(Arc::clone(&network), &list).await).await;
         let client = client.expect("a healthy store admits a client");
 

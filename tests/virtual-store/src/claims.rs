@@ -10,7 +10,8 @@ use net::Network;
 use paxosrsm::message::ReplicaStatus;
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
-use virtual_hardware::event_log::tell;
+use virtual_hardware::Fault;
+use virtual_time::event_log::tell;
 
 use crate::{
     machine::Machine,
@@ -80,26 +81,23 @@ impl World {
         let is_refused = self.chance(500);
         let verb = if is_refused { "refuses" } else { "drops" };
         tell(&format!("a firewall {verb} the observer's connections to {}", names(&hidden)));
-        for Machine { addr, .. } in hidden.iter().map(Rc::as_ref) {
+        let firewall = |machine: &Rc<Machine>| {
             if is_refused {
-                self.links.set_addrs_for(OBSERVER, addr, &["firewall:7001".into()]);
+                let addrs = vec!["firewall:7001".into()];
+                Fault::Name { name: machine.addr.clone(), addrs, seen_by: Some(OBSERVER.into()) }
             } else {
-                self.links.cut(OBSERVER, addr.as_str());
+                Fault::Cut { from: OBSERVER.into(), to: machine.addr.to_string() }
             }
-        }
+        };
+        let faults: Vec<_> = hidden.iter().map(firewall).collect();
 
-        let summary = self.checked_status(observer).await.summary();
+        let summary = self.hardware.during(&faults, self.checked_status(observer)).await.summary();
         tell(&format!("the observer's status: {summary}"));
         for claim in ["no majority", "recover", "is down"] {
             assert!(
                 !summary.contains(claim),
                 "truth: the store is healthy, but is called {summary}"
             );
-        }
-
-        for Machine { addr, .. } in hidden.iter().map(Rc::as_ref) {
-            self.links.set_addrs_for(OBSERVER, addr, std::slice::from_ref(addr));
-            self.links.heal(OBSERVER, addr.as_str());
         }
     }
 

@@ -1,18 +1,19 @@
-//! Faults of links, names, processes, disks and clocks. Each lasts for a given time, and loses no disk.
+//! Draws the faults of a run from those of the hardware. Each lasts for a given time, and loses no disk.
 
-use std::{ops::Range, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{ops::Range, rc::Rc, time::Duration};
 
 use cluster::{Client, registry::FIRST_SET};
 use futures_util::future::join_all;
 use net::NameServer;
 use protocol::Gid;
 use tokio::time::{sleep, timeout};
-use virtual_hardware::{disk::Condition, event_log::tell};
+use virtual_hardware::{Condition, Fault};
+use virtual_time::event_log::tell;
 
 use crate::{
     machine::Machine,
     slow_disks::SYNC_TIMES,
-    world::{DEAD_ADDR, World, names},
+    world::{DEAD_ADDR, World, hosts, names},
 };
 
 /// A fault of one machine that keeps its replicas from working.
@@ -47,20 +48,15 @@ pub enum Cut {
 }
 
 impl Cut {
-    /// Returns the links between `machine` and `hosts` that are cut, as pairs of sender and
-    /// receiver.
-    fn links<'a>(self, machine: &'a Machine, hosts: &'a [String]) -> Vec<(&'a str, &'a str)> {
+    /// Returns the cuts between `machine` and the other `hosts`.
+    fn faults(self, machine: &Machine, mut hosts: Vec<String>) -> Vec<Fault> {
         let me = machine.addr.as_str();
-        let mut links = Vec::new();
-        for host in hosts.iter().filter(|host| *host != me) {
-            if self != Self::Inward {
-                links.push((me, host.as_str()));
-            }
-            if self != Self::Outward {
-                links.push((host.as_str(), me));
-            }
+        hosts.retain(|host| host != me);
+        match self {
+            Self::Both => Fault::partition(&[me], &hosts),
+            Self::Outward => Fault::cuts(&[me], &hosts),
+            Self::Inward => Fault::cuts(&hosts, &[me]),
         }
-        links
     }
 }
 
@@ -161,28 +157,27 @@ impl World {
         end: impl Future<Output = ()>,
     ) {
         tell(&format!("fault: {outage:?} of {machine}"));
-        let set_disk = |condition| machine.volume.borrow().set(condition);
-        let is_cut = matches!(outage, Outage::Pause | Outage::Isolation);
-        let hosts = if is_cut { self.hosts() } else { Vec::new() };
-        self.cut(machine, &hosts, Cut::Both);
+        let disk = |condition| vec![Fault::Disk { machine: machine.addr.to_string(), condition }];
+        let cuts = || Cut::Both.faults(machine, self.hardware.names());
+        let faults = match outage {
+            Outage::PowerCut | Outage::CrashLoop => Vec::new(),
+            Outage::Pause => [cuts(), disk(Condition::Hung)].concat(),
+            Outage::Isolation => cuts(),
+            Outage::Disk(condition) => disk(condition),
+        };
         // An act of the operator may have stopped the process, and then also starts it.
         let must_restart =
             matches!(outage, Outage::PowerCut | Outage::CrashLoop) && machine.is_running();
-        match outage {
-            Outage::PowerCut | Outage::CrashLoop if must_restart => machine.crash().await,
-            Outage::Pause => set_disk(Condition::Hung),
-            Outage::Disk(condition) => set_disk(condition),
-            _ => {}
+        if must_restart {
+            machine.crash().await;
         }
 
         tokio::select! {
-            () = end => {}
+            () = self.hardware.during(&faults, end) => {}
             () = self.crash_loop(machine), if must_restart && matches!(outage, Outage::CrashLoop) => {}
         }
 
         tell(&format!("end of {outage:?} of {machine}"));
-        self.heal(machine, &hosts, Cut::Both);
-        set_disk(Condition::Sound);
         if must_restart {
             sleep(Duration::from_millis(1)).await;
             self.start(machine);
@@ -212,41 +207,18 @@ impl World {
             Cut::Inward => "hears nothing from",
         };
         tell(&format!("fault: {machine} {verb} {}", names(others)));
-        let hosts: Vec<_> = others.iter().map(|other| other.addr.to_string()).collect();
-        self.cut(machine, &hosts, cut);
-
-        end.await;
-
+        self.hardware.during(&cut.faults(machine, hosts(others)), end).await;
         tell(&format!("end of the partition of {machine}"));
-        self.heal(machine, &hosts, cut);
-    }
-
-    fn cut(&self, machine: &Machine, hosts: &[String], cut: Cut) {
-        for (from, to) in cut.links(machine, hosts) {
-            self.links.cut(from, to);
-        }
-    }
-
-    fn heal(&self, machine: &Machine, hosts: &[String], cut: Cut) {
-        for (from, to) in cut.links(machine, hosts) {
-            self.links.heal(from, to);
-        }
     }
 
     /// Drops the large packets from all machines to `machine`, until `end` returns.
     pub async fn drop_large_packets(&self, machine: &Machine, end: impl Future<Output = ()>) {
-        let set_limit = |max_bytes| {
-            for other in self.machines() {
-                self.links.limit_packets(other.addr.as_str(), machine.addr.as_str(), max_bytes);
-            }
-        };
         tell(&format!("fault: no large packet reaches {machine}"));
-        set_limit(MAX_PACKET_BYTES);
-
-        end.await;
-
+        let to = machine.addr.as_str();
+        let limit = |from| Fault::PacketLimit { from, to: to.into(), max_bytes: MAX_PACKET_BYTES };
+        let faults: Vec<_> = hosts(&self.machines()).into_iter().map(limit).collect();
+        self.hardware.during(&faults, end).await;
         tell(&format!("end of the limit on the packets to {machine}"));
-        set_limit(0);
     }
 
     /// Lets the name servers of `machines` fail or be slow, until `end` returns.
@@ -258,31 +230,23 @@ impl World {
         let delay = Duration::from_millis(self.pick(&[0, 300, 5000]));
         let server = NameServer { delay, is_failing: delay.is_zero() || self.chance(500) };
         tell(&format!("fault: {} have {server:?}", names(machines)));
-        for machine in machines {
-            self.links.set_name_server(machine.addr.as_str(), server);
-        }
-
-        end.await;
-
+        let fault = |machine| Fault::NameServer { machine, server };
+        let faults: Vec<_> = hosts(machines).into_iter().map(fault).collect();
+        self.hardware.during(&faults, end).await;
         tell(&format!("end of the fault of the name servers of {}", names(machines)));
-        for machine in machines {
-            self.links.set_name_server(machine.addr.as_str(), NameServer::default());
-        }
     }
 
     /// Puts a dead address first in the names of some machines, until `end` returns.
     pub async fn dead_addresses(&self, end: impl Future<Output = ()>) {
         let machines = self.some_of(self.machines(), 1, 7);
         tell(&format!("fault: the names of {} have a dead address", names(&machines)));
-        for Machine { addr, .. } in machines.iter().map(Rc::as_ref) {
-            self.links.set_addrs(addr, &[DEAD_ADDR.into(), addr.clone()]);
-        }
-
-        end.await;
-
-        for Machine { addr, .. } in machines.iter().map(Rc::as_ref) {
-            self.links.set_addrs(addr, std::slice::from_ref(addr));
-        }
+        let fault = |machine: &Rc<Machine>| Fault::Name {
+            name: machine.addr.clone(),
+            addrs: vec![DEAD_ADDR.into(), machine.addr.clone()],
+            seen_by: None,
+        };
+        let faults: Vec<_> = machines.iter().map(fault).collect();
+        self.hardware.during(&faults, end).await;
     }
 
     /// Lets the clock of one machine be wrong until `end` returns.
@@ -290,9 +254,8 @@ impl World {
         let machine = self.pick(&self.machines());
         let seconds = self.pick(&[-3600, -30, 30, 3600]);
         tell(&format!("fault: the clock of {machine} is {seconds} s ahead"));
-        machine.clock_error.store(seconds, Relaxed);
-        end.await;
-        machine.clock_error.store(0, Relaxed);
+        let fault = Fault::WrongClock { machine: machine.addr.to_string(), seconds };
+        self.hardware.during(&[fault], end).await;
     }
 }
 

@@ -4,11 +4,8 @@ use std::{
     cell::{Cell, RefCell},
     fmt,
     rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicI64, Ordering::Relaxed},
-    },
-    time::{Duration, SystemTime},
+    sync::Arc,
+    time::Duration,
 };
 
 use cluster::{
@@ -16,17 +13,15 @@ use cluster::{
     probe::{Hosted, Probe, Prober, client_obstacle},
     storage::NodeFile,
 };
-use net::{Addr, FaultInjector, Network};
+use net::Addr;
 use protocol::{Gid, NodeId};
 use tokio::{
     sync::oneshot,
     task::{JoinHandle, spawn_local},
     time::{Instant, sleep},
 };
-use virtual_hardware::{
-    disk::Volume,
-    event_log::{tell, trace},
-};
+use virtual_hardware::Volume;
+use virtual_time::event_log::{tell, trace};
 
 use crate::{storage::VolumeStorage, workload::Workload};
 
@@ -39,24 +34,21 @@ pub struct Machine {
     pub addr: Addr,
     /// Its `--zone`, or empty.
     pub zone: Cell<&'static str>,
-    pub network: Arc<dyn Network>,
-    pub volume: RefCell<Arc<Volume>>,
-    /// How many seconds the clock is ahead.
-    pub clock_error: Arc<AtomicI64>,
+    /// Its name is the address of the node.
+    pub hardware: Arc<virtual_hardware::Machine>,
     /// The client through which the process serves Redis and HTTP, once it has connected.
     pub client: RefCell<Option<Client>>,
     /// Whether the process has exited because its cluster has removed it.
     pub is_removed: Cell<bool>,
     /// The time at which the node has started, while it runs.
     pub started_at: Cell<Option<Instant>>,
-    links: FaultInjector,
     /// The prober behind `/ready`. Each process has a new one.
     prober: RefCell<Rc<Prober>>,
     process: RefCell<Option<Process>>,
 }
 
-fn new_prober(network: &Arc<dyn Network>, addr: &Addr) -> Rc<Prober> {
-    Rc::new(Prober::new(Arc::clone(network), addr.clone(), Hosted::ByRegistry))
+fn new_prober(hardware: &virtual_hardware::Machine) -> Rc<Prober> {
+    Rc::new(Prober::new(hardware.network(), hardware.name().into(), Hosted::ByRegistry))
 }
 
 struct Process {
@@ -66,24 +58,15 @@ struct Process {
 }
 
 impl Machine {
-    pub fn new(
-        addr: Addr,
-        zone: &'static str,
-        network: Arc<dyn Network>,
-        links: FaultInjector,
-        volume: Arc<Volume>,
-    ) -> Rc<Self> {
+    pub fn new(hardware: Arc<virtual_hardware::Machine>, zone: &'static str) -> Rc<Self> {
         Rc::new(Self {
-            prober: new_prober(&network, &addr).into(),
-            addr,
+            prober: new_prober(&hardware).into(),
+            addr: hardware.name().into(),
             zone: zone.into(),
-            network,
-            volume: volume.into(),
-            clock_error: Arc::new(AtomicI64::new(0)),
+            hardware,
             client: RefCell::new(None),
             is_removed: Cell::new(false),
             started_at: Cell::new(None),
-            links,
             process: RefCell::new(None),
         })
     }
@@ -98,12 +81,12 @@ impl Machine {
     }
 
     /// Returns the data directory.
-    pub fn storage(&self) -> Arc<VolumeStorage> {
-        Arc::new(VolumeStorage { volume: self.volume.borrow().clone(), has_latency: true })
+    pub fn volume(&self) -> Arc<Volume> {
+        self.hardware.volume().expect("the operator leaves no machine without a volume")
     }
 
     fn node_file(&self) -> Option<NodeFile> {
-        NodeFile::read(&*self.volume.borrow().disk("")).ok()
+        NodeFile::read(&*self.volume().disk("")).ok()
     }
 
     /// Returns the id of the node in the directory.
@@ -127,17 +110,13 @@ impl Machine {
             return;
         }
 
-        let error = Arc::clone(&self.clock_error);
-        let clock = move || match error.load(Relaxed) {
-            ahead @ 0.. => SystemTime::now() + Duration::from_secs(ahead.unsigned_abs()),
-            behind => SystemTime::now() - Duration::from_secs(behind.unsigned_abs()),
-        };
+        let hardware = Arc::clone(&self.hardware);
         let config = Config {
             listen: self.addr.clone(),
             zone: self.zone.get().to_owned(),
-            storage: self.storage(),
-            network: Arc::clone(&self.network),
-            clock: Arc::new(clock),
+            storage: Arc::new(VolumeStorage { volume: self.volume(), has_latency: true }),
+            network: self.hardware.network(),
+            clock: Arc::new(move || hardware.time_of_day()),
             ..options
         };
 
@@ -154,8 +133,8 @@ impl Machine {
         mut signal: oneshot::Receiver<()>,
     ) {
         loop {
-            self.prober.replace(new_prober(&self.network, &self.addr));
-            self.links.forget_names(self.addr.as_str());
+            self.prober.replace(new_prober(&self.hardware));
+            self.hardware.forget_names();
             self.started_at.set(Some(Instant::now()));
             let result = match Node::start(config.clone()).await {
                 Ok(mut node) => tokio::select! {
@@ -193,7 +172,7 @@ impl Machine {
     /// Connects the process's own client as a gateway does, and lets it work.
     async fn serve(&self, workload: &Workload) {
         let client = loop {
-            match Client::connect_over(Arc::clone(&self.network), self.addr.as_str()).await {
+            match Client::connect_over(self.hardware.network(), self.addr.as_str()).await {
                 Ok(client) => break client,
                 Err(_) => sleep(RESTART_DELAY).await,
             }
@@ -213,20 +192,21 @@ impl Machine {
 
     /// Cuts the power, and returns once the node's tasks have ended.
     pub async fn crash(&self) {
-        let image = self.volume.borrow().cut_power();
-        self.end_process(image).await;
+        self.hardware.cut_power();
+        self.end_process().await;
     }
 
     /// Cuts the power, and exchanges the volume before anything can start the process again.
     pub async fn swap_volume(&self, new: Arc<Volume>) -> Arc<Volume> {
-        let old = self.volume.borrow().cut_power();
+        self.hardware.cut_power();
+        let old = self.volume();
+        self.hardware.insert_volume(new);
         self.is_removed.set(false);
-        self.end_process(new).await;
+        self.end_process().await;
         old
     }
 
-    async fn end_process(&self, next_volume: Arc<Volume>) {
-        self.volume.replace(next_volume);
+    async fn end_process(&self) {
         self.started_at.set(None);
         self.client.take();
         let process = self.process.take();

@@ -18,6 +18,8 @@ mod workload;
 
 // The machines
 mod machine;
+// The tests of `cluster` run their nodes on the same volumes.
+#[path = "../../../crates/store/cluster/tests/it/storage.rs"]
 mod storage;
 mod world;
 
@@ -30,7 +32,7 @@ use std::{
     time::Duration,
 };
 
-use virtual_hardware::{clock, event_log};
+use virtual_time::event_log;
 
 use crate::run::Scenario;
 
@@ -39,7 +41,7 @@ const USAGE: &str = "usage: virtual-store --seed N [--slow-disks MILLIS] [--trac
 fn main() -> Result<(), Box<dyn Error>> {
     // The runtime would otherwise catch the panic of a task.
     panic::set_hook(Box::new(|panic| {
-        eprintln!("{}at {:.3} s: {panic}", event_log::story(), clock::now().as_secs_f64());
+        eprintln!("{}at {:.3} s: {panic}", event_log::story(), virtual_time::now().as_secs_f64());
         process::exit(1);
     }));
 

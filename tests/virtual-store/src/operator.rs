@@ -1,19 +1,18 @@
 //! An operator who reads `synod status`, and does only what its sentences say.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{rc::Rc, time::Duration};
 
 use cluster::{
     health::{HealthLevel, Report},
     inspect,
-    recovery::StoppedNode,
 };
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
-use virtual_hardware::event_log::tell;
+use virtual_time::event_log::tell;
 
 use crate::{
     machine::Machine,
-    storage::VolumeStorage,
+    storage::open_stopped,
     world::{TIMEOUT, World},
 };
 
@@ -189,7 +188,7 @@ impl World {
             machine.crash().await;
         }
 
-        let has_data = |machine: &Machine| StoppedNode::open(machine.storage()).is_ok();
+        let has_data = |machine: &Machine| open_stopped(machine.volume()).is_ok();
         match machines.iter().find(|machine| has_data(machine)) {
             Some(survivor) => self.recover(survivor).await,
             None => self.give_up(set).await,
@@ -204,9 +203,7 @@ impl World {
     async fn recover(&self, survivor: &Machine) {
         tell(&format!("the operator recovers {survivor}"));
         survivor.crash().await;
-        let storage =
-            VolumeStorage { volume: survivor.volume.borrow().clone(), has_latency: false };
-        let node = StoppedNode::open(Arc::new(storage)).expect("it has data");
+        let node = open_stopped(survivor.volume()).expect("it has data");
         let recovery = node.prepare(&self.network, &self.addrs(), TIMEOUT).await;
         let recovery =
             recovery.unwrap_or_else(|error| panic!("convergence: `recover` refuses: {error}"));

@@ -5,22 +5,17 @@
 //! [workload](crate::workload) runs throughout, on each node and on one remote client. So do the
 //! users of two [gateways](crate::gateway).
 
-use std::{
-    error::Error,
-    fmt,
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{fmt, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use cluster::{Config, registry::FIRST_SET};
 use futures_util::future::join_all;
 use protocol::Rng;
-use tokio::time::sleep;
+use tokio::task::LocalSet;
 use tracing_subscriber::fmt::format::Writer;
-use virtual_hardware::{
-    clock::{self, now},
-    disk::INTERRUPTED_SYNCS,
+use virtual_hardware::INTERRUPTED_SYNCS;
+use virtual_time::{
     event_log::{HASH, IS_TRACING, tell},
+    now,
 };
 
 use crate::{
@@ -31,8 +26,6 @@ use crate::{
     world::{DOWN_AFTER, World},
 };
 
-/// The simulated time of day at which a run begins. A slow clock must not show a time before 1970.
-const START: Duration = Duration::from_secs(2 * 3600);
 /// The number of episodes with an act.
 const EPISODES: usize = 4;
 /// One seed in this many ends with a long outage of a set, which makes its run half as long again.
@@ -54,33 +47,25 @@ pub enum Scenario {
     SlowDisks(Duration),
 }
 
-/// Runs and checks one seed, and prints a summary. It seeds the randomness of the whole process.
-pub fn run(seed: u64, scenario: Scenario) -> Result<(), Box<dyn Error>> {
-    clock::take_over_process(seed);
+/// Runs and checks one seed, prints a summary, and ends the process.
+pub fn run(seed: u64, scenario: Scenario) -> ! {
+    virtual_time::take_over_process(seed);
     if IS_TRACING.load(Relaxed) {
         let time: fn(&mut Writer<'_>) -> fmt::Result =
             |out| write!(out, "{:>8.3}", now().as_secs_f64());
         tracing_subscriber::fmt().with_ansi(false).with_timer(time).init();
     }
 
-    // One host runs everything, so time jumps from event to event. It only provides the time of day.
-    let mut sim = turmoil::Builder::new()
-        .epoch(UNIX_EPOCH)
-        .rng_seed(seed)
-        .tick_duration(Duration::from_secs(1))
-        .simulation_duration(START * 2)
-        .build();
-    sim.client("world", async move {
-        sleep(START).await;
-        virtual_hardware::begin_run().await;
+    // One runtime runs all machines, so time jumps from event to event.
+    LocalSet::new().block_on(&virtual_time::new_runtime(), async move {
+        virtual_time::begin_run().await;
         match scenario {
             Scenario::Episodes => run_episodes(seed).await,
             Scenario::SlowDisks(sync_time) => run_with_slow_disks(seed, sync_time).await,
         }
         // The nodes are still running, and the runtime would drop them outside of the simulation.
         std::process::exit(0)
-    });
-    sim.run()
+    })
 }
 
 async fn run_episodes(seed: u64) {

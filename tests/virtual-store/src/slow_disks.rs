@@ -8,12 +8,13 @@ use cluster::{
 };
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
-use virtual_hardware::{disk::Condition, event_log::tell};
+use virtual_hardware::{Condition, Fault};
+use virtual_time::event_log::tell;
 
 use crate::{
     faults::{Outage, within},
     machine::Machine,
-    world::World,
+    world::{World, hosts},
 };
 
 /// The times of a sync that the random fault draws from.
@@ -38,18 +39,10 @@ impl World {
     /// Lets each sync on each machine take `sync_time`, until `end` returns.
     pub async fn slow_disks(&self, sync_time: Duration, end: impl Future<Output = ()>) {
         tell(&format!("fault: all syncs take {sync_time:?}"));
-        let volumes: Vec<_> =
-            self.machines().iter().map(|machine| machine.volume.borrow().clone()).collect();
-        for volume in &volumes {
-            volume.slow_down(sync_time);
-        }
-
-        end.await;
-
+        let slow = |machine| Fault::SlowDisk { machine, time: sync_time };
+        let faults: Vec<_> = hosts(&self.machines()).into_iter().map(slow).collect();
+        self.hardware.during(&faults, end).await;
         tell("end of the slow syncs");
-        for volume in &volumes {
-            volume.slow_down(Duration::ZERO);
-        }
     }
 
     /// Takes a store with slow disks through steady work, crashes, a hung disk and a removal.

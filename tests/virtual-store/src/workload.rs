@@ -17,7 +17,7 @@ use layer_simulations::history::{
 };
 use protocol::Rng;
 use tokio::time::{sleep, timeout};
-use virtual_hardware::{clock::now, event_log::trace};
+use virtual_time::{event_log::trace, now};
 
 use crate::gateway::Lists;
 

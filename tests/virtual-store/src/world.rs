@@ -1,18 +1,17 @@
-//! The machines of a run, and the network between them.
+//! The machines of a run, and the options with which the operator starts their nodes.
 
 use std::{
     cell::{Cell, RefCell},
-    ops::Range,
     rc::Rc,
     sync::Arc,
     time::Duration,
 };
 
 use cluster::{Admin, Config};
-use net::{Addr, FaultInjector, MemoryNetwork, Network};
+use net::{Addr, Network};
 use protocol::{Gid, NodeId, Rng};
 use tokio::time::sleep;
-use virtual_hardware::{disk::Volume, network::HashedNetwork};
+use virtual_hardware::{Fault, Hardware, Volume};
 
 use crate::{machine::Machine, placement::Placement, workload::Workload};
 
@@ -20,15 +19,14 @@ use crate::{machine::Machine, placement::Placement, workload::Workload};
 pub const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// The `--timeout` of the operator's commands.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-/// The range of the latency of a link.
-const LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(4);
 /// An address at which nothing ever answers.
 pub const DEAD_ADDR: &str = "dead:7001";
 
 pub type Machines = Vec<Rc<Machine>>;
 
 pub struct World {
-    pub links: FaultInjector,
+    /// It has all machines and clients that there have ever been.
+    pub hardware: Rc<Hardware>,
     pub workload: Rc<Workload>,
     /// The options with which the operator starts each node.
     pub options: RefCell<Config>,
@@ -41,25 +39,23 @@ pub struct World {
     pub has_lost_keys: Cell<bool>,
     machines: RefCell<Machines>,
     rng: RefCell<Rng>,
-    hosts: RefCell<Vec<String>>,
     last_machine: Cell<u16>,
 }
 
 impl World {
     pub fn new(options: Config, placement: Placement, rng: Rng) -> Self {
-        let links = FaultInjector::new();
-        links.isolate(DEAD_ADDR);
+        let hardware = Rc::new(Hardware::default());
+        hardware.begin(&[Fault::Isolation { machine: DEAD_ADDR.into() }]);
         Self {
-            links,
+            network: hardware.faultless_network(),
+            hardware,
             workload: Rc::new(Workload::new(rng.fork(1))),
             options: options.into(),
             placement,
-            network: Arc::new(MemoryNetwork::new()),
             lost_set: Cell::new(None),
             has_lost_keys: Cell::new(false),
             machines: RefCell::default(),
             rng: rng.into(),
-            hosts: RefCell::default(),
             last_machine: Cell::new(0),
         }
     }
@@ -89,23 +85,9 @@ impl World {
         sleep(Duration::from_millis(self.rng().below(millis + 1))).await;
     }
 
-    /// Connects a new host to all others, and returns its network.
+    /// Adds a machine on which no node runs, and returns its network.
     pub fn add_host(&self, name: &str) -> Arc<dyn Network> {
-        for other in self.hosts() {
-            let latency = self.rng().between(LATENCY.start, LATENCY.end);
-            self.links.delay(name, &other, latency);
-            self.links.delay(&other, name, latency);
-        }
-        self.hosts.borrow_mut().push(name.to_owned());
-
-        let rng = self.rng.borrow().fork(2);
-        let inner = self.links.wrap(Arc::clone(&self.network), name);
-        Arc::new(HashedNetwork::new(inner, rng))
-    }
-
-    /// Returns the names of all machines and clients that there have ever been.
-    pub fn hosts(&self) -> Vec<String> {
-        self.hosts.borrow().clone()
+        self.hardware.add_machine(name, &mut self.rng()).network()
     }
 
     pub fn empty_volume(&self) -> Arc<Volume> {
@@ -116,8 +98,9 @@ impl World {
     pub fn add_machine(&self, zone: &'static str, volume: Arc<Volume>) -> Rc<Machine> {
         self.last_machine.update(|number| number + 1);
         let addr = format!("db{}:7001", self.last_machine.get());
-        let network = self.add_host(&addr);
-        let machine = Machine::new(addr.as_str().into(), zone, network, self.links.clone(), volume);
+        let hardware = self.hardware.add_machine(&addr, &mut self.rng());
+        hardware.insert_volume(volume);
+        let machine = Machine::new(hardware, zone);
         self.machines.borrow_mut().push(Rc::clone(&machine));
         machine
     }
@@ -173,4 +156,9 @@ impl World {
 /// Returns the names of `machines`, for the story.
 pub fn names(machines: &[Rc<Machine>]) -> String {
     machines.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the names by which faults refer to `machines`.
+pub fn hosts(machines: &[Rc<Machine>]) -> Vec<String> {
+    machines.iter().map(|machine| machine.addr.to_string()).collect()
 }

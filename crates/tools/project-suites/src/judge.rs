@@ -18,7 +18,7 @@ use std::{
 };
 
 use project::{Program, machine::name};
-use virtual_hardware::{clock, event_log::HASH};
+use virtual_time::event_log::HASH;
 
 use crate::{
     failure::Failure,
@@ -90,7 +90,7 @@ fn run<Q: Judged>(program: Program<Q>, test: &Test<Q>, seed: u64, is_tracing: bo
     watch_cpu_time();
     // A runtime would otherwise catch the panic of a task, and go on without that task.
     panic::set_hook(Box::new(report_panic));
-    clock::take_over_process(seed);
+    virtual_time::take_over_process(seed);
     trace::start(is_tracing);
 
     let mut world = World::new(program, seed);

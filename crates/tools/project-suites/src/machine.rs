@@ -19,7 +19,7 @@ use project::{
 };
 use protocol::{Gid, Log, Lsn, NodeId, Rng};
 use tokio::time::sleep;
-use virtual_hardware::disk::Volume;
+use virtual_hardware::Volume;
 use wal::NodeStorage;
 
 /// The share of calls on a lossy network that meet each of the four faults, per mille.

@@ -1,4 +1,4 @@
-//! The machines of a run, and their clock.
+//! What runs on the machines of `virtual-hardware`, and how their time passes.
 //!
 //! Each machine has a tokio runtime of its own, whose clock is paused. Time passes in *ticks*: one machine
 //! after the other runs its tasks until the end of the tick. A crash drops the machine's runtime, and with it
@@ -16,11 +16,11 @@ use std::{
     time::Duration,
 };
 
-use net::{FaultInjector, MemoryNetwork, Network};
 use project::{Program, machine::name};
 use protocol::{NodeId, Rng};
-use tokio::runtime::{Builder, Runtime};
-use virtual_hardware::{clock, disk::Volume, network::HashedNetwork};
+use tokio::runtime::Runtime;
+use virtual_hardware::{Hardware, Volume};
+use virtual_time::new_runtime;
 
 pub(crate) use clients::{Entry, Judged, Load, Task};
 
@@ -33,8 +33,6 @@ use crate::{
 
 /// The time for which one machine runs before the next one does. A message can be late by that much.
 const TICK: Duration = Duration::from_millis(5);
-/// The range of the latency of a link.
-const LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(4);
 /// The time at the start of each run in which the servers find each other, without clients or faults.
 const START_TIME: Duration = Duration::from_secs(3);
 
@@ -55,7 +53,7 @@ pub(crate) struct World<Q: Judged> {
     program: Arc<Program<Q>>,
     now: Duration,
     machines: BTreeMap<NodeId, Machine>,
-    network: Arc<dyn Network>,
+    hardware: Hardware,
     links: faults::Links,
     is_lossy: Arc<AtomicBool>,
     is_repeating: Arc<AtomicBool>,
@@ -68,15 +66,14 @@ struct Machine {
     /// `None` while the machine is down.
     runtime: Option<Runtime>,
     is_paused: bool,
-    network: Arc<dyn Network>,
-    /// `None` on a client, and on a server that was destroyed.
-    volume: Option<Arc<Volume>>,
+    /// It has no volume on a client, and on a server that was destroyed.
+    hardware: Arc<virtual_hardware::Machine>,
 }
 
 impl<Q: Judged> World<Q> {
     /// Starts all servers with empty disks, and gives them time to find each other.
     pub(crate) fn new(program: Program<Q>, seed: u64) -> Self {
-        new_runtime().block_on(virtual_hardware::begin_run());
+        new_runtime().block_on(virtual_time::begin_run());
 
         let servers = program.servers.clone();
         let mut world = Self {
@@ -85,8 +82,8 @@ impl<Q: Judged> World<Q> {
             program: Arc::new(program),
             now: Duration::ZERO,
             machines: BTreeMap::new(),
-            network: Arc::new(MemoryNetwork::new()),
-            links: faults::Links::new(FaultInjector::new()),
+            hardware: Hardware::default(),
+            links: faults::Links::default(),
             is_lossy: Arc::default(),
             is_repeating: Arc::default(),
             own_logs_hang: Arc::default(),
@@ -95,7 +92,8 @@ impl<Q: Judged> World<Q> {
         };
         for server in servers {
             let volume = Volume::empty(world.new_rng());
-            world.add_machine(server, Some(volume));
+            world.add_machine(server);
+            world.machine(server).hardware.insert_volume(volume);
             world.start_server(server);
         }
 
@@ -137,7 +135,7 @@ impl<Q: Judged> World<Q> {
 
     /// Returns the size of all files of a server, in bytes.
     pub(crate) fn disk_bytes(&self, server: NodeId) -> u64 {
-        self.machines[&server].volume.as_ref().map_or(0, |volume| volume.used_bytes())
+        self.machines[&server].hardware.volume().map_or(0, |volume| volume.used_bytes())
     }
 
     /// Adds an act of the test to the trace, where the explanation of a failure finds it.
@@ -161,7 +159,7 @@ impl<Q: Judged> World<Q> {
                 && !machine.is_paused
             {
                 trace::set_running_machine(Some(id));
-                runtime.block_on(async { tokio::time::sleep(end - clock::now()).await });
+                runtime.block_on(async { tokio::time::sleep(end - virtual_time::now()).await });
             }
         }
         trace::set_running_machine(None);
@@ -172,15 +170,9 @@ impl<Q: Judged> World<Q> {
     }
 
     /// Connects a new machine to all others. It is still down.
-    fn add_machine(&mut self, id: NodeId, volume: Option<Arc<Volume>>) {
-        for other in self.machines.keys().copied().chain([id]) {
-            let latency = self.draws.rng.between(LATENCY.start, LATENCY.end);
-            self.links.connect(id, other, latency);
-        }
-
-        let view = self.links.injector.wrap(Arc::clone(&self.network), &name(id));
-        let network = Arc::new(HashedNetwork::new(view, self.new_rng()));
-        self.machines.insert(id, Machine { runtime: None, is_paused: false, network, volume });
+    fn add_machine(&mut self, id: NodeId) {
+        let hardware = self.hardware.add_machine(&name(id), &mut self.draws.rng);
+        self.machines.insert(id, Machine { runtime: None, is_paused: false, hardware });
     }
 
     /// Gives a machine a new runtime, and returns its hardware.
@@ -188,8 +180,8 @@ impl<Q: Judged> World<Q> {
         let seed = self.draws.rng.next_u64();
         let machine = self.machine(id);
         machine.runtime = Some(new_runtime());
-        let network = Arc::clone(&machine.network);
-        let volume = machine.volume.clone();
+        let network = machine.hardware.network();
+        let volume = machine.hardware.volume();
 
         self.catch_up(id);
         Arc::new(SimulatedMachine {
@@ -218,7 +210,7 @@ impl<Q: Judged> World<Q> {
     fn catch_up(&self, id: NodeId) {
         trace::set_running_machine(Some(id));
         self.runtime(id).block_on(async {
-            tokio::time::advance(self.now.saturating_sub(clock::now())).await;
+            tokio::time::advance(self.now.saturating_sub(virtual_time::now())).await;
         });
         trace::set_running_machine(None);
     }
@@ -234,11 +226,6 @@ impl<Q: Judged> World<Q> {
     fn new_rng(&mut self) -> Rng {
         Rng::new(self.draws.rng.next_u64())
     }
-}
-
-fn new_runtime() -> Runtime {
-    let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.expect("a runtime without I/O can be built")
 }
 
 /// Returns the names of machines, such as "n1, n2, c1".

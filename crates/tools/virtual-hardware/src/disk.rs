@@ -4,6 +4,7 @@ mod log;
 
 use std::{
     collections::BTreeMap,
+    io,
     ops::Range,
     sync::{
         Arc, Mutex, Weak,
@@ -45,6 +46,15 @@ pub(crate) struct Device {
 }
 
 impl Device {
+    fn new(rng: Rng, latency: Range<Duration>) -> Arc<Self> {
+        Arc::new(Self {
+            rng: rng.into(),
+            latency,
+            added_latency: Mutex::default(),
+            is_hung: watch::Sender::new(false),
+        })
+    }
+
     /// Returns a random number below `bound`.
     pub(crate) fn below(&self, bound: u64) -> u64 {
         self.rng.lock().unwrap().below(bound)
@@ -78,6 +88,8 @@ pub enum Condition {
     Full,
     /// Each write fails.
     Unwritable,
+    /// The deletion of a subdirectory fails after its first file, which is the log's identity.
+    CutsDeletionsShort,
 }
 
 /// The data directory of one machine. Each of its subdirectories is a [`SimDisk`].
@@ -95,13 +107,24 @@ impl Volume {
     #[must_use]
     pub fn empty(mut rng: Rng) -> Arc<Self> {
         let latency = if rng.chance(SLOW_DISK_RATE) { SLOW_LATENCY } else { NORMAL_LATENCY };
-        let device = Device {
-            rng: rng.into(),
-            latency,
-            added_latency: Mutex::default(),
-            is_hung: watch::Sender::new(false),
-        };
-        Self::new(Arc::new(device), BTreeMap::new(), Condition::Sound)
+        Self::new(Device::new(rng, latency), BTreeMap::new(), Condition::Sound)
+    }
+
+    /// Returns an empty directory on a disk whose syncs take no time, unless a fault slows them down.
+    #[must_use]
+    pub fn without_latency(rng: Rng) -> Arc<Self> {
+        let device = Device::new(rng, Duration::ZERO..Duration::ZERO);
+        Self::new(device, BTreeMap::new(), Condition::Sound)
+    }
+
+    /// Returns an image of this directory on another disk of the same speed. It has all that was synced, and some of the rest.
+    #[must_use]
+    pub fn copy(&self, mut rng: Rng) -> Arc<Self> {
+        let disks = self.disks.lock().unwrap();
+        let images =
+            disks.iter().map(|(name, disk)| (name.clone(), disk.crash_image(rng.next_u64())));
+        let images = images.collect();
+        Self::new(Device::new(rng, self.device.latency.clone()), images, Condition::Sound)
     }
 
     fn new(
@@ -121,7 +144,7 @@ impl Volume {
     }
 
     /// Changes the state of the disk. The state outlasts a power cut.
-    pub fn set(&self, condition: Condition) {
+    pub(crate) fn set(&self, condition: Condition) {
         *self.condition.lock().unwrap() = condition;
         self.device.is_hung.send_replace(condition == Condition::Hung);
         for disk in self.disks.lock().unwrap().values() {
@@ -130,13 +153,13 @@ impl Volume {
     }
 
     /// Makes each sync take longer by `time`, in any condition and also after a power cut.
-    pub fn slow_down(&self, time: Duration) {
+    pub(crate) fn slow_down(&self, time: Duration) {
         *self.device.added_latency.lock().unwrap() = time;
     }
 
     /// Returns what a power cut leaves: each sector that was not synced is old, new, torn or garbled.
     /// A deleted subdirectory may be back with some of its files.
-    pub fn cut_power(&self) -> Arc<Self> {
+    pub(crate) fn cut_power(&self) -> Arc<Self> {
         let mut disks = self.disks.lock().unwrap().clone();
         // The tasks of the node end a moment later, and must not get anything synced meanwhile.
         for disk in disks.values() {
@@ -175,7 +198,7 @@ impl Volume {
     }
 
     /// Opens the subdirectory `name`, or with `""` the directory itself. Creates it if it is missing.
-    pub fn disk(&self, name: &str) -> Arc<dyn Disk> {
+    pub fn disk(&self, name: &str) -> Arc<SimDisk> {
         let mut disks = self.disks.lock().unwrap();
         let disk = disks.entry(name.to_owned()).or_insert_with(|| {
             let disk = SimDisk::new();
@@ -198,10 +221,22 @@ impl Volume {
     }
 
     /// Deletes a subdirectory.
-    pub fn remove(&self, name: &str) {
-        if let Some(disk) = self.disks.lock().unwrap().remove(name) {
+    ///
+    /// # Errors
+    ///
+    /// If the disk [cuts deletions short](Condition::CutsDeletionsShort).
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        let mut disks = self.disks.lock().unwrap();
+        if *self.condition.lock().unwrap() == Condition::CutsDeletionsShort {
+            disks[name].remove(wal::directory::IDENTITY_FILE)?;
+            disks[name].sync_dir()?;
+            return Err(io::Error::other("the deletion was cut short"));
+        }
+
+        if let Some(disk) = disks.remove(name) {
             self.removed.lock().unwrap().insert(name.to_owned(), disk);
         }
+        Ok(())
     }
 
     /// Returns the options of a log on a volume. It has no thread, and its segments are small, so that
@@ -254,6 +289,6 @@ fn apply(condition: Condition, disk: &SimDisk) {
             disk.set_quota(disk.usage().map(|usage| DIRECTORY_BYTES - usage.free_bytes));
         }
         Condition::Unwritable => fail(disk, DiskOp::Write),
-        Condition::Sound | Condition::Hung => {}
+        Condition::Sound | Condition::Hung | Condition::CutsDeletionsShort => {}
     }
 }

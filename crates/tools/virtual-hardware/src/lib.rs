@@ -1,34 +1,24 @@
-//! A clock, disks and a network on which async code runs in virtual time, the same way for each seed.
+//! Machines, links and their faults, on which async code runs in virtual time, the same way for each seed.
 //!
-//! Servers run on it unchanged, with their real log, RPC and timers. It serves the simulation of the whole
-//! store (`tests/virtual-store`) and the verdicts on projects (`project-suites`), and names no layer above
-//! `wal`.
+//! Servers run on this hardware unchanged, with their real log, RPC and timers. Three harnesses share it: the
+//! verdicts on projects (`project-suites`), the whole store (`tests/virtual-store`), and the tests of
+//! `cluster`. A harness decides what runs on a machine, and when a fault begins and ends. This crate names
+//! no layer above `wal`.
 //!
-//! **A program that uses this crate no longer has the system's clock.** So each run needs a process of its
-//! own, and a real server must not link the crate.
+//! The clock and the randomness of a run come from `virtual-time`.
 //!
 //! # Where to start reading
 //!
-//! [`clock`] makes time and randomness repeatable. [`disk`] and [`network`] are the devices, and
-//! [`event_log`] shows whether two runs were the same.
+//! [`Hardware`] connects the [`Machine`]s, and lets each [`Fault`] begin and end. A new fault is a variant
+//! there. A machine's disk is a [`Volume`], and `network.rs` has what its connections do at random.
 
-pub mod clock;
-pub mod disk;
-pub mod event_log;
-pub mod network;
+mod disk;
+mod fault;
+mod hardware;
+mod machine;
+mod network;
 
-use std::hash::{BuildHasher, RandomState};
-
-/// Begins the run at the present time of this runtime, whose clock must be paused.
-///
-/// It checks that the C library's clock is replaced. It also adds a random number to the run's hash, which
-/// then varies unless the library's randomness is replaced too. An update of a dependency could break
-/// either replacement, and a seed would no longer repeat its run.
-///
-/// # Panics
-///
-/// If the clock is not simulated.
-pub async fn begin_run() {
-    clock::start().await;
-    event_log::hash(RandomState::new().hash_one(0_u64));
-}
+pub use disk::{Condition, INTERRUPTED_SYNCS, Volume};
+pub use fault::Fault;
+pub use hardware::Hardware;
+pub use machine::Machine;

@@ -14,22 +14,20 @@ use futures_util::future::BoxFuture;
 use net::{Addr, Connection, FaultyNetwork, Freshness, Listener, Network, Role};
 use protocol::Rng;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
-
-use crate::event_log::hash;
+use virtual_time::event_log::hash;
 
 /// The share of calls that take each unusual course, per mille.
 const UNUSUAL_RATE: u64 = 30;
 
 /// The network as one host sees it.
-pub struct HashedNetwork {
+pub(crate) struct HashedNetwork {
     inner: FaultyNetwork,
     rng: Mutex<Rng>,
 }
 
 impl HashedNetwork {
     /// Wraps a host's view of the links, which has their latency and cuts.
-    #[must_use]
-    pub fn new(inner: FaultyNetwork, rng: Rng) -> Self {
+    pub(crate) fn new(inner: FaultyNetwork, rng: Rng) -> Self {
         Self { inner, rng: rng.into() }
     }
 
@@ -123,13 +121,14 @@ impl AsyncRead for HashedStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let limit = ready!(self.poll_limit(cx, buf.remaining()));
-        let mut part = ReadBuf::new(buf.initialize_unfilled_to(limit));
+        // Most reads find nothing, and zeroing the caller's buffer for each would take much of a run's time.
+        let mut storage = Box::new_uninit_slice(limit);
+        let mut part = ReadBuf::uninit(&mut storage);
         ready!(Pin::new(&mut self.inner).poll_read(cx, &mut part))?;
 
         hash(part.filled());
-        let count = part.filled().len();
-        self.has_read |= count > 0;
-        buf.advance(count);
+        self.has_read |= !part.filled().is_empty();
+        buf.put_slice(part.filled());
         Poll::Ready(Ok(()))
     }
 }

@@ -13,7 +13,7 @@ use history_checker::{
 };
 use protocol::Rng;
 use serde_json::Value;
-use virtual_hardware::clock::now;
+use virtual_time::now;
 
 /// The lists that are in use at a time. They are few, so that transactions conflict.
 const LIVE_LISTS: u64 = 4;

@@ -15,7 +15,7 @@ use super::{
     lasting::{Lasting, check_backup},
     wire::{Events, Redis, Reply, http},
 };
-use virtual_hardware::event_log::tell;
+use virtual_time::event_log::tell;
 
 use crate::world::World;
 

@@ -5,6 +5,7 @@ use std::{env, fs, process, time::Duration};
 use futures_util::future::join_all;
 use gateway::{InProcess, users::Users};
 use tokio::time::sleep;
+use virtual_hardware::Fault;
 
 use super::{
     LIMITS, ROOMY_LIMITS, expect_soon,
@@ -33,14 +34,15 @@ impl World {
             .await;
         check_memory_budget(&other).await;
 
-        self.links.isolate("isolated");
+        let isolation = [Fault::Isolation { machine: "isolated".into() }];
+        self.hardware.begin(&isolation);
         // The second command runs in the direct form, in the general form, or as a listing.
         let commands = ["GET order", "INCRBYFLOAT order 1", "DBSIZE"];
         let orders = join_all(commands.map(|command| check_order(&isolated, command)));
         let handle = check_foreign_handle(&isolated, &other);
         let (connections, path, ()) =
             tokio::join!(biased; orders, handle, self.check_permissions());
-        self.links.rejoin("isolated");
+        self.hardware.end(&isolation);
 
         for mut redis in connections {
             expect_soon(&mut redis, "SET order 2", Reply::Ok).await;

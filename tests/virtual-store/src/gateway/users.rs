@@ -7,7 +7,7 @@ use std::{ops::Range, rc::Rc, time::Duration};
 
 use futures_util::future::{join, join_all};
 use gateway::{InProcess, users::Users};
-use net::{Addr, FaultInjector};
+use net::Addr;
 use protocol::Rng;
 use serde_json::{Value, json};
 use tokio::{
@@ -20,7 +20,8 @@ use super::{
     history::{Lists, Outcome, Step},
     wire::{Redis, Reply, Response, http},
 };
-use virtual_hardware::{clock::now, event_log::tell};
+use virtual_hardware::{Fault, Hardware};
+use virtual_time::{event_log::tell, now};
 
 use crate::{workload::Workload, world::World};
 
@@ -52,7 +53,7 @@ impl Drop for RandomUsers {
 impl World {
     /// Starts two gateways and their users. The store must be healthy.
     pub async fn random_users(&self) -> RandomUsers {
-        let hosts = ["a", "b"].map(|name| format!("gateway{}{name}", self.hosts().len()));
+        let hosts = ["a", "b"].map(|name| format!("gateway{}{name}", self.hardware.names().len()));
         let start = |host: &String| self.start_gateway(host, Users::everybody(), ROOMY_LIMITS);
         let gateways = hosts.each_ref().map(start);
         // A gateway that connects later could find a second cluster, which some acts found.
@@ -61,7 +62,7 @@ impl World {
         }
 
         let workload = Rc::clone(&self.workload);
-        let links = self.links.clone();
+        let hardware = Rc::clone(&self.hardware);
         let mut rng = self.rng();
         let task = spawn_local(async move {
             let mut users = Vec::new();
@@ -70,7 +71,7 @@ impl World {
                 let user = User { gateway, redis, rng: Rng::new(rng.next_u64()) };
                 users.push(user.run(&workload));
             }
-            join(join_all(users), isolate_at_times(&links, &hosts, rng)).await;
+            join(join_all(users), isolate_at_times(&hardware, &hosts, rng)).await;
         });
         RandomUsers { addrs: self.addrs(), task }
     }
@@ -84,16 +85,15 @@ impl World {
 }
 
 /// Keeps cutting one of `hosts` off for a while, in the middle of its users' requests.
-async fn isolate_at_times(links: &FaultInjector, hosts: &[String], mut rng: Rng) {
+async fn isolate_at_times(hardware: &Hardware, hosts: &[String], mut rng: Rng) {
     loop {
         sleep(rng.between(Duration::ZERO, MAX_CALM)).await;
         wait_for_round(&mut rng).await;
         let host = &hosts[rng.below(hosts.len() as u64) as usize];
         tell(&format!("fault: Isolation of {host}"));
-        links.isolate(host);
-        sleep(rng.between(ISOLATION.start, ISOLATION.end)).await;
+        let time = rng.between(ISOLATION.start, ISOLATION.end);
+        hardware.during(&[Fault::Isolation { machine: host.clone() }], sleep(time)).await;
         tell(&format!("end of Isolation of {host}"));
-        links.rejoin(host);
     }
 }
 

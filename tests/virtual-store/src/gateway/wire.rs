@@ -4,7 +4,7 @@ use gateway::InProcess;
 use net::Connection;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use virtual_hardware::event_log::trace;
+use virtual_time::event_log::trace;
 
 /// A reply of the Redis server.
 #[derive(Clone, Debug, PartialEq, Eq)]

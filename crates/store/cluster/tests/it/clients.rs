@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use cluster::{Admin, Client, KeyRange, recovery::StoppedNode};
+use cluster::{Admin, Client, KeyRange};
 use lockmgr::{LockMode, LockSpec, Name};
 use tokio::time::{sleep, timeout};
 
-use crate::simulation::{Simulation, TIMEOUT, addr};
+use crate::{
+    simulation::{Simulation, TIMEOUT, addr},
+    storage::open_stopped,
+};
 
 /// A lease that outlasts each test.
 const LEASE: Duration = Duration::from_secs(600);
@@ -20,8 +23,8 @@ async fn move_first_set(simulation: &mut Simulation) {
     simulation.join = [11, 12, 13].map(addr).into();
     for machine in 1..=3 {
         simulation.kill(machine).await;
-        let storage = simulation.storages.remove(&machine).unwrap();
-        simulation.storages.insert(machine + 10, storage);
+        let storage = simulation.remove_volume(machine);
+        simulation.insert_volume(machine + 10, storage);
     }
     for machine in 11..=13 {
         simulation.start(machine).await;
@@ -35,7 +38,7 @@ async fn assert_works(client: &Client) {
     client.lock_session(LEASE).await.unwrap().close().await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn clients_sessions_and_watches_follow_a_first_set_to_new_addresses() {
     let mut simulation = Simulation::with(3, 1).await;
     // It starts late, so that it is a spare and no node of the first set keeps its address.
@@ -61,29 +64,29 @@ async fn clients_sessions_and_watches_follow_a_first_set_to_new_addresses() {
     assert!(admin.overview().await.shards.is_some());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_that_was_cut_off_finds_a_first_set_of_other_nodes() {
     let mut simulation = Simulation::with(3, 1).await;
     let client = client_of(&simulation, 1).await;
     assert_works(&client).await;
-    simulation.faults.isolate("client");
+    simulation.isolate("client");
     for machine in 1..=3 {
         simulation.wipe(machine).await;
         simulation.wait_for_layout(3, 1).await;
     }
-    simulation.faults.clear();
+    simulation.hardware.repair();
     assert_works(&client).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.kill(3).await;
     // Each new address makes a configuration that node 3 lacks.
     for (from, to) in [(2, 12), (12, 22), (22, 2)] {
         simulation.kill(from).await;
-        let storage = simulation.storages.remove(&from).unwrap();
-        simulation.storages.insert(to, storage);
+        let storage = simulation.remove_volume(from);
+        simulation.insert_volume(to, storage);
         simulation.start(to).await;
         let store = client_of(&simulation, 1).await.store().shardkv().clone();
         let is_listed = |map: shardkv::ShardMap| {
@@ -103,17 +106,17 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
     simulation.kill(1).await;
     simulation.kill(2).await;
 
-    let node = StoppedNode::open(simulation.storages[&3].clone()).unwrap();
+    let node = open_stopped(simulation.volume(3)).unwrap();
     node.prepare(&simulation.network("operator"), &[], TIMEOUT).await.unwrap().save().unwrap();
-    let storage = simulation.storages.remove(&3).unwrap();
-    simulation.storages.insert(1, storage);
+    let storage = simulation.remove_volume(3);
+    simulation.insert_volume(1, storage);
     simulation.start(1).await;
     let view = simulation.wait_for_layout(1, 1).await;
     assert!(view.shards.unwrap().latest < client.store().shardkv().map().unwrap().num);
     assert_works(&client).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     let mut simulation = Simulation::with(3, 1).await;
     let used = client_of(&simulation, 1).await;
@@ -122,16 +125,16 @@ async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     assert_works(&used).await;
 
     // A new cluster is founded at the same addresses while the clients are cut off.
-    simulation.faults.isolate("client");
+    simulation.isolate("client");
     for machine in 1..=3 {
         simulation.kill(machine).await;
     }
-    simulation.storages.clear();
+    simulation.remove_volumes_except(&[]);
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
     simulation.wait_for_layout(3, 1).await;
-    simulation.faults.clear();
+    simulation.hardware.repair();
 
     for client in [&used, &unused, &used, &unused] {
         client.get("key").await.unwrap_err();
@@ -148,7 +151,7 @@ async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     assert_eq!(admin.overview().await.emptied, [].into());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_reaches_a_group_while_any_has_a_leader() {
     let mut simulation = Simulation::with(6, 2).await;
     let client = client_of(&simulation, 1).await;
@@ -164,11 +167,11 @@ async fn client_reaches_a_group_while_any_has_a_leader() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn operator_never_sees_the_empty_registry_of_a_cluster_that_is_being_founded() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     // The founder is slower to log the first change than the operator is to read.
-    simulation.faults.delay("db1", "db1", Duration::from_millis(20));
+    simulation.delay("db1", "db1", Duration::from_millis(20));
     for machine in 1..=3 {
         simulation.start(machine).await;
     }

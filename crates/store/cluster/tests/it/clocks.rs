@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use cluster::Expiry;
 use tokio::time::sleep;
+use virtual_hardware::Fault;
 
 use crate::simulation::Simulation;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 async fn start() -> Simulation {
-    let mut simulation = Simulation::new(0).await;
-    simulation.clock_errors.insert(1, 60 * MINUTE);
+    let mut simulation = Simulation::new();
+    simulation.hardware.begin(&[Fault::WrongClock { machine: "db1".into(), seconds: 3600 }]);
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
@@ -19,7 +20,7 @@ async fn start() -> Simulation {
     simulation
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn transaction_compares_a_deadline_with_the_time_of_the_group() {
     let simulation = start().await;
     let txn = simulation.client().await.transactions().begin();
@@ -31,7 +32,7 @@ async fn transaction_compares_a_deadline_with_the_time_of_the_group() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn two_clocks_that_differ_expire_nothing_and_are_named() {
     let mut simulation = start().await;
     let client = simulation.client().await;

@@ -5,6 +5,7 @@
 mod health;
 mod model;
 mod simulation;
+mod storage;
 
 // The parts that are free of I/O
 mod backup;

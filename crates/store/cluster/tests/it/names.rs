@@ -5,40 +5,42 @@ use std::{assert_matches, sync::atomic::Ordering::Relaxed, time::Duration};
 use cluster::{
     Client, RecoveryError,
     probe::{Hosted, Prober},
-    recovery::StoppedNode,
 };
 use net::NameServer;
 use tokio::time::sleep;
 
-use crate::simulation::{Simulation, TIMEOUT, addr};
+use crate::{
+    simulation::{Simulation, TIMEOUT, addr},
+    storage::open_stopped,
+};
 
 const FAILING: NameServer = NameServer { delay: Duration::ZERO, is_failing: true };
 /// A name server that is down costs a resolver two timeouts of 5 s.
 const SILENT: NameServer = NameServer { delay: Duration::from_secs(10), is_failing: true };
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn one_name_for_all_nodes_works_while_its_first_machine_is_silent() {
     let simulation = Simulation::with(3, 1).await;
-    simulation.faults.set_addrs(&"synod:7001".into(), &[1, 2, 3].map(addr));
-    simulation.faults.isolate("db1");
+    simulation.set_addrs(&"synod:7001".into(), &[1, 2, 3].map(addr));
+    simulation.isolate("db1");
 
     let client = Client::connect_over(simulation.network("client"), "synod:7001").await.unwrap();
     client.put("key", "value").await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn cluster_is_founded_and_serves_although_each_name_begins_with_a_silent_address() {
-    let mut simulation = Simulation::new(0).await;
-    simulation.faults.isolate("silent:7001");
+    let mut simulation = Simulation::new();
+    simulation.isolate("silent:7001");
     for machine in 1..=3 {
-        simulation.faults.set_addrs(&addr(machine), &["silent:7001".into(), addr(machine)]);
+        simulation.set_addrs(&addr(machine), &["silent:7001".into(), addr(machine)]);
         simulation.start(machine).await;
     }
     simulation.wait_for_layout(3, 1).await;
     simulation.client().await.put("key", "value").await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn followers_elect_a_leader_while_the_name_server_is_down() {
     for server in [FAILING, SILENT] {
         let mut simulation = Simulation::with(3, 1).await;
@@ -47,14 +49,14 @@ async fn followers_elect_a_leader_while_the_name_server_is_down() {
         // The followers have called each other during the founding. They lose all that remains of it.
         sleep(TIMEOUT).await;
         let followers = [one, other].map(|machine| format!("db{machine}"));
-        simulation.faults.reset(&followers[0], &followers[1]);
+        simulation.hardware.reset_connections(&followers[0], &followers[1]);
         for follower in &followers {
-            simulation.faults.forget_names(follower);
+            simulation.machine(follower).forget_names();
         }
         sleep(TIMEOUT).await;
 
         for follower in &followers {
-            simulation.faults.set_name_server(follower, server);
+            simulation.set_name_server(follower, server);
         }
         simulation.kill(leader).await;
         simulation.client().await.put("key", "value").await.expect("a follower takes over");
@@ -67,14 +69,14 @@ async fn followers_elect_a_leader_while_the_name_server_is_down() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn empty_node_founds_nothing_on_earlier_answers_of_the_name_server() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     simulation.start(1).await;
     simulation.start(2).await;
     sleep(Duration::from_secs(1)).await;
 
-    simulation.faults.set_name_server("db1", FAILING);
+    simulation.set_name_server("db1", FAILING);
     simulation.start(3).await;
     sleep(TIMEOUT).await;
     let network = simulation.network("client");
@@ -82,38 +84,40 @@ async fn empty_node_founds_nothing_on_earlier_answers_of_the_name_server() {
     assert_matches!(found, Err(_));
 
     let slow = NameServer { is_failing: false, ..SILENT };
-    simulation.faults.set_name_server("db1", slow);
+    simulation.set_name_server("db1", slow);
     cluster::discover(&network, &[addr(1)], None, TIMEOUT).await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn recover_refuses_while_the_name_server_hides_whether_the_others_run() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.kill(3).await;
     let prepare = async |simulation: &Simulation| {
-        let node = StoppedNode::open(simulation.storages[&3].crash_image(0)).unwrap();
+        let node = open_stopped(simulation.copy(&simulation.volume(3))).unwrap();
         node.prepare(&simulation.network("db3"), &[], Duration::from_secs(5)).await.map(drop)
     };
 
+    assert_matches!(prepare(&simulation).await, Err(RecoveryError::MemberIsUp(_)));
+
     // The earlier answers would lead to the running nodes, but the names may have changed since.
-    simulation.faults.set_name_server("db3", FAILING);
+    simulation.set_name_server("db3", FAILING);
     let result = prepare(&simulation).await;
     assert_matches!(result, Err(RecoveryError::Unreachable(text)) if text.contains("name server"));
 
-    simulation.faults.forget_names("db3");
+    simulation.machine("db3").forget_names();
     let slow = NameServer { is_failing: false, ..SILENT };
-    simulation.faults.set_name_server("db3", slow);
+    simulation.set_name_server("db3", slow);
     assert_matches!(prepare(&simulation).await, Err(RecoveryError::MemberIsUp(_)));
 
     // The names of machines that are gone may no longer exist.
     for machine in [1, 2] {
         simulation.kill(machine).await;
-        simulation.faults.set_addrs(&addr(machine), &[]);
+        simulation.set_addrs(&addr(machine), &[]);
     }
     assert_matches!(prepare(&simulation).await, Ok(()));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_finds_its_cluster_through_a_balancer() {
     let simulation = Simulation::with(3, 1).await;
     let network = simulation.network("balancer");
@@ -132,7 +136,7 @@ async fn client_finds_its_cluster_through_a_balancer() {
     client.put("key", "value").await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn probes_open_no_connections_after_the_first() {
     let mut simulation = Simulation::with(3, 1).await;
     let follower = simulation.by_role().await[1];

@@ -1,11 +1,13 @@
 //! Founding, joining, restarts and new addresses, with real nodes in virtual time.
 
-use std::{assert_matches, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{assert_matches, time::Duration};
 
-use cluster::{Config, Node, NodeError, registry::GroupId, storage::Storage};
+use cluster::{Config, Node, NodeError, registry::GroupId};
 use net::limits::MAX_HANDSHAKES;
 use protocol::Gid;
 use tokio::time::{Instant, sleep, timeout};
+use virtual_hardware::{Condition, Fault};
+use wal::Disk;
 
 use crate::simulation::{DOWN_AFTER, Simulation, TIMEOUT, addr};
 
@@ -17,10 +19,10 @@ async fn failure(config: Config) -> NodeError {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn three_nodes_found_one_cluster_in_any_order() {
     for order in [[1, 2, 3, 4], [4, 3, 2, 1], [2, 4, 1, 3]] {
-        let mut simulation = Simulation::new(0).await;
+        let mut simulation = Simulation::new();
         for machine in order {
             sleep(Duration::from_secs(3)).await;
             simulation.start(machine).await;
@@ -33,26 +35,26 @@ async fn three_nodes_found_one_cluster_in_any_order() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn two_empty_nodes_wait_for_the_survivor_and_found_nothing() {
     let mut simulation = Simulation::with(3, 1).await;
     for machine in 1..=3 {
         simulation.kill(machine).await;
     }
-    simulation.storages.retain(|machine, _| *machine == 3);
+    simulation.remove_volumes_except(&[3]);
     simulation.start(1).await;
     simulation.start(2).await;
     sleep(Duration::from_secs(10)).await;
     simulation.start(3).await;
     sleep(Duration::from_secs(10)).await;
     for machine in [1, 2] {
-        assert_eq!(simulation.storages[&machine].disk("").unwrap().list().unwrap(), ["disk-id"]);
+        assert_eq!(simulation.volume(machine).disk("").list().unwrap(), ["disk-id"]);
         let node = simulation.nodes.get_mut(&machine).unwrap();
         assert!(timeout(Duration::ZERO, node.wait()).await.is_err(), "it has given up");
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn nodes_that_restart_empty_at_once_wait_until_a_survivor_calls() {
     // The survivor calls last if it was polled just before the restart. The offsets cover one round.
     for offset in (0..500).step_by(100).map(Duration::from_millis) {
@@ -61,21 +63,21 @@ async fn nodes_that_restart_empty_at_once_wait_until_a_survivor_calls() {
         for machine in 1..=3 {
             simulation.kill(machine).await;
         }
-        simulation.storages.retain(|machine, _| *machine == 4);
+        simulation.remove_volumes_except(&[4]);
         for machine in 1..=3 {
             simulation.start(machine).await;
         }
         // The survivor is far away: its call, which needs five round trips, takes most of a second.
         for listed in ["db1", "db2", "db3"] {
-            simulation.faults.delay("db4", listed, Duration::from_millis(150));
+            simulation.delay("db4", listed, Duration::from_millis(150));
         }
         sleep(Duration::from_secs(10)).await;
-        let files = simulation.storages[&1].disk("").unwrap().list().unwrap();
+        let files = simulation.volume(1).disk("").list().unwrap();
         assert!(files.is_empty(), "a second cluster was founded ({offset:?}): {files:?}");
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
     let mut simulation = Simulation::with(6, 2).await;
     let view = simulation.wait_for_layout(6, 2).await;
@@ -111,7 +113,7 @@ async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
     assert!((1..keys.len()).contains(&found), "{found} keys are in group 2");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn nodes_move_to_new_addresses_one_by_one_and_all_at_once() {
     let mut simulation = Simulation::with(6, 2).await;
     let client = simulation.client().await;
@@ -121,8 +123,8 @@ async fn nodes_move_to_new_addresses_one_by_one_and_all_at_once() {
             simulation.kill(*machine).await;
         }
         for machine in machines {
-            let storage = simulation.storages.remove(machine).unwrap();
-            simulation.storages.insert(machine + 10, storage);
+            let storage = simulation.remove_volume(*machine);
+            simulation.insert_volume(machine + 10, storage);
             simulation.start(machine + 10).await;
             sleep(Duration::from_secs(2)).await;
         }
@@ -144,14 +146,14 @@ async fn nodes_move_to_new_addresses_one_by_one_and_all_at_once() {
     assert_eq!(client.get("key").await.unwrap(), Some("value".into()));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn copy_of_a_running_node_does_not_start() {
-    let mut simulation = Simulation::with(3, 1).await;
-    simulation.storages.insert(4, simulation.storages[&2].crash_image(0));
+    let simulation = Simulation::with(3, 1).await;
+    simulation.insert_volume(4, simulation.copy(&simulation.volume(2)));
     assert_matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_that_is_restarted_without_its_options_does_not_move() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.kill(2).await;
@@ -160,7 +162,7 @@ async fn node_that_is_restarted_without_its_options_does_not_move() {
     assert!(error.to_string().contains("ran at db2:7001"), "{error}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn retired_node_that_returns_is_told_and_keeps_its_files() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.start(4).await;
@@ -170,43 +172,45 @@ async fn retired_node_that_returns_is_told_and_keeps_its_files() {
         let error = failure(simulation.config(2)).await;
         assert_matches!(error, NodeError::Retired(node) if view.registry.retired.contains(&node));
     }
-    assert_eq!(simulation.storages[&2].list().unwrap().len(), 4);
+    assert_eq!(simulation.volume(2).list().len(), 4);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn dropped_replica_stays_gone_after_a_crash_in_its_deletion() {
     let mut simulation = Simulation::with(3, 1).await;
     for machine in 4..=6 {
         simulation.start(machine).await;
     }
     simulation.wait_for_layout(6, 2).await;
-    simulation.storages[&5].is_removal_cut_short.store(true, Relaxed);
+    let condition = Condition::CutsDeletionsShort;
+    simulation.hardware.begin(&[Fault::Disk { machine: "db5".into(), condition }]);
     simulation.remove(4).await;
     assert_matches!(simulation.exit(5).await, Err(NodeError::Disk { .. }));
     simulation.kill(5).await;
-    assert_eq!(simulation.storages[&5].list().unwrap(), ["group-2"]);
+    simulation.hardware.repair();
+    assert_eq!(simulation.volume(5).list(), ["group-2"]);
     simulation.start(5).await;
     simulation.wait_for_layout(5, 1).await;
     for machine in [5, 6] {
-        assert_eq!(simulation.storages[&machine].list().unwrap(), [""; 0]);
+        assert_eq!(simulation.volume(machine).list(), [""; 0]);
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_without_a_part_of_its_directory_does_not_start() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.kill(2).await;
-    let intact = simulation.storages[&2].crash_image(0);
+    let intact = simulation.copy(&simulation.volume(2));
     for lost in ["", "locks"] {
-        simulation.storages.insert(2, intact.crash_image(0));
-        simulation.storages[&2].remove(lost).unwrap();
+        simulation.insert_volume(2, simulation.copy(&intact));
+        simulation.volume(2).remove(lost).unwrap();
         assert_matches!(failure(simulation.config(2)).await, NodeError::Damaged(_), "{lost}");
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_that_could_found_a_second_cluster_does_not_start() {
-    let mut simulation = Simulation::new(0).await;
+    let simulation = Simulation::new();
     for join in [vec![], vec![addr(1)]] {
         let error = failure(Config { join, ..simulation.config(1) }).await;
         assert!(error.to_string().contains("--single-node"), "{error}");
@@ -216,9 +220,9 @@ async fn node_that_could_found_a_second_cluster_does_not_start() {
     assert_matches!(failure(simulation.config(2)).await, NodeError::NotAdmitted { .. });
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_of_another_cluster_does_not_start() {
-    let mut simulation = Simulation::with(3, 1).await;
+    let simulation = Simulation::with(3, 1).await;
     let single = Config { join: Vec::new(), is_single_node: true, ..simulation.config(4) };
     let node = Node::start(single).await.unwrap();
     sleep(Duration::from_secs(1)).await;
@@ -228,7 +232,7 @@ async fn node_of_another_cluster_does_not_start() {
     assert_matches!(failure(simulation.config(4)).await, NodeError::OtherCluster(_));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn silent_callers_do_not_keep_clients_out() {
     let simulation = Simulation::with(3, 1).await;
     let network = simulation.network("stranger");
@@ -242,7 +246,7 @@ async fn silent_callers_do_not_keep_clients_out() {
 }
 
 /// The latest snapshot has at least half of the data, and the rebuilt node downloads it.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn learner_downloads_at_a_limited_rate() {
     let mut simulation = Simulation::with(3, 1).await;
     let client = simulation.client().await;
@@ -264,11 +268,11 @@ async fn learner_downloads_at_a_limited_rate() {
     assert!(start.elapsed() > Duration::from_millis(1500), "{:?}", start.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_starts_although_its_own_file_cannot_be_written() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.kill(2).await;
-    simulation.storages[&2].disks.lock().unwrap()[""].set_quota(Some(0));
+    simulation.volume(2).disk("").set_quota(Some(0));
     simulation.start(2).await;
     simulation.wait_for_layout(3, 1).await;
 }
@@ -291,14 +295,14 @@ async fn swap_disks_and_back(mut simulation: Simulation) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn two_nodes_swap_their_addresses() {
     swap_disks_and_back(Simulation::with(3, 1).await).await;
 }
 
 /// Machine 1 starts its replicas twice with `db3` as the address of the same node. In between, the
 /// groups have moved that node to `db2`.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_is_reached_after_it_returns_to_an_earlier_address() {
     let mut simulation = Simulation::with(3, 1).await;
     for step in [(2, 4), (1, 1), (3, 2), (4, 3)] {
@@ -306,12 +310,12 @@ async fn node_is_reached_after_it_returns_to_an_earlier_address() {
         sleep(Duration::from_secs(2)).await;
         simulation.wait_for_layout(3, 1).await;
     }
-    simulation.faults.cut("db1", "db2");
-    simulation.faults.cut("db1", "db3");
+    simulation.cut("db1", "db2");
+    simulation.cut("db1", "db3");
     simulation.move_disks(&[(3, 2), (2, 3)]).await;
     sleep(Duration::from_secs(5)).await;
     // Machine 1 learns of the swap, and restarts its replicas of the groups that machine 2 leads.
-    simulation.faults.heal("db1", "db3");
+    simulation.hardware.end(&Fault::cuts(&["db1"], &["db3"]));
     sleep(Duration::from_secs(10)).await;
     simulation.kill(2).await;
     sleep(Duration::from_secs(10)).await;
@@ -321,57 +325,57 @@ async fn node_is_reached_after_it_returns_to_an_earlier_address() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_is_reached_after_it_leaves_an_address_that_it_could_not_register() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
     // The registry has no leader, so only their searches tell the others of `db5`.
     for (from, to) in [("db1", "db2"), ("db2", "db3"), ("db3", "db1")] {
-        simulation.faults.cut(from, to);
+        simulation.cut(from, to);
     }
     sleep(Duration::from_secs(3)).await;
     simulation.move_disks(&[(4, 5)]).await;
     sleep(Duration::from_secs(10)).await;
     simulation.kill(5).await;
-    simulation.faults.clear();
+    simulation.hardware.repair();
     sleep(Duration::from_secs(3)).await;
     simulation.move_disks(&[(5, 4)]).await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(simulation.wait_for_layout(4, 1).await.spares().count(), 1);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_on_a_wildcard_address_finds_out_where_it_runs() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     simulation.is_on_wildcard = true;
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
     simulation.wait_for_layout(3, 1).await;
-    simulation.storages.insert(4, simulation.storages[&2].crash_image(0));
+    simulation.insert_volume(4, simulation.copy(&simulation.volume(2)));
     assert_matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001");
     swap_disks_and_back(simulation).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn failed_starts_of_a_new_node_use_one_id() {
     let mut simulation = Simulation::with(3, 1).await;
     let config = simulation.config(4);
     config.storage.disk("").unwrap();
     // There is room for the id of the directory, but not for the node's file.
-    simulation.storages[&4].disks.lock().unwrap()[""].set_quota(Some(16));
+    simulation.volume(4).disk("").set_quota(Some(16));
     for _ in 0..3 {
         assert_matches!(failure(config.clone()).await, NodeError::Disk { .. });
         sleep(Duration::from_secs(1)).await;
     }
-    simulation.storages[&4].disks.lock().unwrap()[""].set_quota(None);
+    simulation.volume(4).disk("").set_quota(None);
     simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
     assert_eq!(simulation.id(4).await.0, 4);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn last_node_to_return_after_a_long_outage_of_its_set_is_not_replaced() {
     let mut simulation = Simulation::with(3, 1).await;
     for machines in [4..=6, 7..=7] {
@@ -391,9 +395,9 @@ async fn last_node_to_return_after_a_long_outage_of_its_set_is_not_replaced() {
     assert!(simulation.wait_for_layout(7, 2).await.registry.retired.is_empty());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn wiped_first_node_without_join_founds_no_second_cluster() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     let listen = net::Addr::from(cluster::DEFAULT_ADDR);
     let network = simulation.network("db1");
     simulation.join = vec![listen.clone()];
@@ -409,7 +413,7 @@ async fn wiped_first_node_without_join_founds_no_second_cluster() {
     assert_eq!(empty.list().unwrap(), [""; 0]);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn removal_of_a_leader_that_has_just_failed_waits_for_the_election() {
     let simulation = Simulation::with(7, 2).await;
     let mut admin = simulation.admin().await;
@@ -419,14 +423,14 @@ async fn removal_of_a_leader_that_has_just_failed_waits_for_the_election() {
     // The others can reach the registry's leader, but elect nobody until the links are back.
     let label = |node| view.registry.nodes[&node].address.split(':').next().unwrap();
     let others: Vec<_> = view.registry.nodes_of(Gid(2)).filter(|node| *node != leader).collect();
-    simulation.faults.cut(label(others[0]), label(others[1]));
-    simulation.faults.isolate(label(leader));
+    simulation.cut(label(others[0]), label(others[1]));
+    simulation.isolate(label(leader));
     sleep(Duration::from_secs(4)).await;
     assert!(admin.overview().await.leader(group).is_none());
     let reconnect = async {
         sleep(Duration::from_secs(1)).await;
-        simulation.faults.clear();
-        simulation.faults.isolate(label(leader));
+        simulation.hardware.repair();
+        simulation.isolate(label(leader));
     };
     tokio::join!(admin.remove(leader), reconnect).0.unwrap();
 }

@@ -18,9 +18,9 @@ async fn start_in(simulation: &mut Simulation, machine: u16, cluster: ClusterId)
     simulation.nodes.insert(machine, Node::start(config).await.unwrap());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn replaced_machines_of_join_found_nothing_when_they_return_empty() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     simulation.join.truncate(2);
     for machine in 1..=3 {
         simulation.start(machine).await;
@@ -32,7 +32,7 @@ async fn replaced_machines_of_join_found_nothing_when_they_return_empty() {
 
     for (machine, remaining) in [(1, 4), (2, 3)] {
         simulation.kill(machine).await;
-        simulation.storages.remove(&machine);
+        simulation.remove_volume(machine);
         simulation.wait_for_layout(remaining, 1).await;
     }
     simulation.start(1).await;
@@ -40,10 +40,10 @@ async fn replaced_machines_of_join_found_nothing_when_they_return_empty() {
     assert_stays_empty(&simulation, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn other_name_of_a_listed_node_needs_no_connections_until_it_leads_elsewhere() {
     let mut simulation = Simulation::with(3, 1).await;
-    simulation.faults.set_addrs(&"alias:7001".into(), &[addr(1)]);
+    simulation.set_addrs(&"alias:7001".into(), &[addr(1)]);
     simulation.join = vec!["alias:7001".into()];
     simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
@@ -56,38 +56,38 @@ async fn other_name_of_a_listed_node_needs_no_connections_until_it_leads_elsewhe
 
     // The machine is rebuilt at another address, with an empty disk.
     simulation.kill(1).await;
-    simulation.faults.set_addrs(&"alias:7001".into(), &[addr(5)]);
+    simulation.set_addrs(&"alias:7001".into(), &[addr(5)]);
     simulation.join.push(addr(6));
     simulation.start(5).await;
     simulation.start(6).await;
     assert_stays_empty(&simulation, 5).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn time_to_hear_of_the_cluster_counts_from_when_the_network_is_up() {
     let mut simulation = Simulation::with(4, 1).await;
     for machine in 1..=3 {
-        simulation.faults.isolate(&format!("db{machine}"));
+        simulation.isolate(&format!("db{machine}"));
         simulation.wipe(machine).await;
     }
     sleep(Duration::from_secs(20)).await;
 
     // The empty nodes reach each other a moment before the fourth reaches them.
-    simulation.faults.clear();
-    simulation.faults.isolate("db4");
+    simulation.hardware.repair();
+    simulation.isolate("db4");
     sleep(Duration::from_secs(1)).await;
-    simulation.faults.clear();
+    simulation.hardware.repair();
     assert_stays_empty(&simulation, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_that_has_its_clusters_id_lets_nobody_found_another() {
     let mut simulation = Simulation::with(3, 1).await;
     let cluster = simulation.admin().await.registry().cluster;
     let mut disks = Vec::new();
     for machine in 1..=3 {
         simulation.kill(machine).await;
-        disks.push(simulation.storages.remove(&machine).unwrap());
+        disks.push(simulation.remove_volume(machine));
     }
 
     // Only one node has the id, and it is not the one that would found the cluster.
@@ -99,13 +99,13 @@ async fn node_that_has_its_clusters_id_lets_nobody_found_another() {
     // It joins once the others have their disks back.
     for (machine, disk) in [1, 2].into_iter().zip(disks) {
         simulation.kill(machine).await;
-        simulation.storages.insert(machine, disk);
+        simulation.insert_volume(machine, disk);
         start_in(&mut simulation, machine, cluster).await;
     }
     assert_eq!(simulation.wait_for_layout(3, 1).await.registry.cluster, cluster);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_or_client_with_another_id_uses_neither_the_cluster_nor_its_directory() {
     let mut simulation = Simulation::with(3, 1).await;
     let other = ClusterId(simulation.admin().await.registry().cluster.0 ^ 1);

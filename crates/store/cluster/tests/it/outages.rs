@@ -19,7 +19,7 @@ fn assert_claims_no_loss(status: &str) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn nodes_that_only_the_client_does_not_reach_are_not_called_down() {
     let simulation = Simulation::with(7, 2).await;
     let first = simulation.machines_of(FIRST_SET).await;
@@ -29,7 +29,7 @@ async fn nodes_that_only_the_client_does_not_reach_are_not_called_down() {
     // In the last case, the client reaches only the spare.
     for hidden in [&first[..1], &first[..2], &first[1..], &first, &second[1..], &second, &both] {
         for machine in hidden {
-            simulation.cut("admin", &format!("db{machine}"));
+            simulation.separate("admin", &format!("db{machine}"));
         }
         let report = simulation.inspect().await;
         let status = report.summary();
@@ -37,19 +37,19 @@ async fn nodes_that_only_the_client_does_not_reach_are_not_called_down() {
         assert!(status.contains("this client does not reach"), "{hidden:?}: {status}");
         assert_eq!(report.down, Some(Vec::new()), "{hidden:?}: {status}");
         assert_eq!(report.not_reached.len(), hidden.len(), "{hidden:?}: {status}");
-        simulation.faults.clear();
+        simulation.hardware.repair();
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn refusals_behind_a_forwarded_port_show_no_stopped_node() {
     let mut simulation = Simulation::with(3, 1).await;
     // The client's own machine refuses the connections to the advertised addresses.
     let network = simulation.network("laptop");
     let forwarded = ["forwarded:7001".into()];
-    simulation.faults.set_addrs(&forwarded[0], &[addr(3)]);
+    simulation.set_addrs(&forwarded[0], &[addr(3)]);
     for machine in 1..=3 {
-        simulation.faults.set_addrs_for("laptop", &addr(machine), &["laptop:7001".into()]);
+        simulation.set_addrs_for("laptop", &addr(machine), &["laptop:7001".into()]);
     }
     let status = async || {
         inspect::cluster(&network, &forwarded, None, Duration::from_secs(3)).await.summary()
@@ -69,18 +69,18 @@ async fn refusals_behind_a_forwarded_port_show_no_stopped_node() {
     assert_claims_no_loss(&text);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn silent_nodes_are_not_reached_and_stopped_ones_are_down() {
     let mut simulation = Simulation::with(3, 1).await;
     let condition = "or, if these machines are lost for good, see `synod node recover --help`";
 
-    simulation.faults.isolate("db3");
+    simulation.isolate("db3");
     sleep(SETTLE_TIME).await;
     let status = simulation.status().await;
     assert!(status.starts_with("degraded") && status.contains("is not reached"), "{status}");
     assert_claims_no_loss(&status);
 
-    simulation.faults.isolate("db2");
+    simulation.isolate("db2");
     sleep(SETTLE_TIME).await;
     let status = simulation.status().await;
     assert!(status.starts_with("not serving: 1 of 3 nodes up, 2 not reached"), "{status}");
@@ -90,7 +90,7 @@ async fn silent_nodes_are_not_reached_and_stopped_ones_are_down() {
     );
     assert!(!status.contains("no majority"), "{status}");
 
-    simulation.faults.clear();
+    simulation.hardware.repair();
     simulation.kill(2).await;
     simulation.kill(3).await;
     sleep(SETTLE_TIME).await;
@@ -99,12 +99,12 @@ async fn silent_nodes_are_not_reached_and_stopped_ones_are_down() {
     assert!(status.ends_with(condition), "{status}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn stopped_node_is_down_although_the_client_does_not_reach_its_leader() {
     let mut simulation = Simulation::with(3, 1).await;
     let [leader, stopped, _] = simulation.by_role().await[..] else { panic!("three nodes") };
     simulation.kill(stopped).await;
-    simulation.cut("admin", &format!("db{leader}"));
+    simulation.separate("admin", &format!("db{leader}"));
     sleep(SETTLE_TIME).await;
 
     let report = simulation.inspect().await;
@@ -113,12 +113,12 @@ async fn stopped_node_is_down_although_the_client_does_not_reach_its_leader() {
     assert_eq!(report.not_reached.len(), 1, "{status}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_that_has_just_fallen_silent_does_not_cost_the_whole_timeout() {
     for role in 0..3 {
         let simulation = Simulation::with(3, 1).await;
         let machine = simulation.by_role().await[role];
-        simulation.faults.isolate(&format!("db{machine}"));
+        simulation.isolate(&format!("db{machine}"));
 
         let start = Instant::now();
         let addrs = [1, 2, 3].map(addr);
@@ -129,11 +129,11 @@ async fn node_that_has_just_fallen_silent_does_not_cost_the_whole_timeout() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn recover_is_not_named_if_a_majority_answers_without_a_leader() {
     let simulation = Simulation::with(3, 1).await;
-    simulation.faults.isolate("db1");
-    simulation.cut("db2", "db3");
+    simulation.isolate("db1");
+    simulation.separate("db2", "db3");
     sleep(SETTLE_TIME).await;
 
     let status = simulation.status().await;
@@ -141,35 +141,35 @@ async fn recover_is_not_named_if_a_majority_answers_without_a_leader() {
     assert_claims_no_loss(&status);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn missing_node_is_named_while_its_group_elects_a_leader() {
     let mut simulation = Simulation::with(3, 1).await;
     let NodeId(missing) = simulation.id(1).await;
     // The other two answer, but their election lasts.
-    simulation.cut("db2", "db3");
+    simulation.separate("db2", "db3");
 
-    simulation.faults.isolate("db1");
+    simulation.isolate("db1");
     sleep(SETTLE_TIME).await;
     let status = simulation.status().await;
     assert!(status.contains("is electing a leader"), "{status}");
     assert!(status.contains(&format!("node {missing} is not reached")), "{status}");
 
     simulation.kill(1).await;
-    simulation.faults.clear();
-    simulation.cut("db2", "db3");
+    simulation.hardware.repair();
+    simulation.separate("db2", "db3");
     sleep(SETTLE_TIME).await;
     let status = simulation.status().await;
     assert!(status.contains("is electing a leader"), "{status}");
     assert!(status.contains(&format!("node {missing} is down")), "{status}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn group_whose_read_takes_longer_than_the_timeout_is_called_slow() {
     let simulation = Simulation::with(3, 1).await;
     let delay = Duration::from_millis(100);
     for (one, other) in [("db1", "db2"), ("db1", "db3"), ("db2", "db3")] {
-        simulation.faults.delay(one, other, delay);
-        simulation.faults.delay(other, one, delay);
+        simulation.delay(one, other, delay);
+        simulation.delay(other, one, delay);
     }
     sleep(SETTLE_TIME).await;
 
@@ -180,7 +180,7 @@ async fn group_whose_read_takes_longer_than_the_timeout_is_called_slow() {
     assert_claims_no_loss(&status);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn status_says_which_keys_still_work() {
     for (gid, sentence) in [
         (SECOND_SET, "the keys of group 1 still work, but not those of group 2"),
@@ -201,7 +201,7 @@ async fn status_says_which_keys_still_work() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn distant_client_finds_the_store_healthy_within_its_timeout() {
     let simulation = Simulation::with(3, 1).await;
     let network = simulation.network("far");
@@ -209,11 +209,11 @@ async fn distant_client_finds_the_store_healthy_within_its_timeout() {
     // Without TLS, 450 ms make a first call as slow as 300 ms do with it and a distant name server.
     for (round_trip_millis, timeout_seconds) in [(300, 5), (450, 5), (900, 20)] {
         for machines in [&[1, 2, 3][..], &[3]] {
-            simulation.faults.clear();
+            simulation.hardware.repair();
             for machine in machines {
                 let delay = Duration::from_millis(round_trip_millis / 2);
-                simulation.faults.delay("far", &format!("db{machine}"), delay);
-                simulation.faults.delay(&format!("db{machine}"), "far", delay);
+                simulation.delay("far", &format!("db{machine}"), delay);
+                simulation.delay(&format!("db{machine}"), "far", delay);
             }
             let timeout = Duration::from_secs(timeout_seconds);
             let status = inspect::cluster(&network, &[addr(1)], None, timeout).await.summary();

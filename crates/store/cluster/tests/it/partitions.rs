@@ -25,13 +25,13 @@ fn cut_leader<'a>(
 ) -> &'a str {
     let leader = label(view, view.leader(group).unwrap().node);
     for other in view.registry.nodes_of(set).map(|node| label(view, node)) {
-        simulation.faults.cut(leader, other);
-        simulation.faults.cut(other, leader);
+        simulation.cut(leader, other);
+        simulation.cut(other, leader);
     }
     leader
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn keys_are_unlocked_although_their_leader_cannot_reach_the_other_group() {
     let simulation = Simulation::with(6, 2).await;
     let view = simulation.admin().await.overview().await;
@@ -60,7 +60,7 @@ async fn keys_are_unlocked_although_their_leader_cannot_reach_the_other_group() 
     assert!(values.iter().all(|value| *value == Some("old".into())), "{values:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn shard_arrives_although_its_new_leader_cannot_reach_the_old_owner() {
     let simulation = Simulation::with(6, 2).await;
     let mut admin = simulation.admin().await;
@@ -73,7 +73,7 @@ async fn shard_arrives_although_its_new_leader_cannot_reach_the_old_owner() {
     assert!(master.wait_until_installed(config, FEW_SECONDS).await.unwrap());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn registry_gets_a_leader_that_reaches_all_groups() {
     let simulation = Simulation::with(6, 2).await;
     let mut admin = simulation.admin().await;
@@ -82,13 +82,13 @@ async fn registry_gets_a_leader_that_reaches_all_groups() {
     assert!(admin.overview().await.leader(SECOND_GROUP).is_some());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn leaders_stay_while_another_group_is_down() {
     let simulation = Simulation::with(6, 2).await;
     let mut admin = simulation.admin().await;
     let view = admin.overview().await;
     for node in view.registry.nodes_of(Gid(2)) {
-        simulation.faults.isolate(label(&view, node));
+        simulation.isolate(label(&view, node));
     }
     let leaders = |view: &Overview| {
         GroupId::of_set(Gid(1))
@@ -101,7 +101,7 @@ async fn leaders_stay_while_another_group_is_down() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn status_names_groups_that_cannot_reach_each_other() {
     let simulation = Simulation::with(9, 3).await;
     let view = simulation.admin().await.overview().await;
@@ -111,14 +111,14 @@ async fn status_names_groups_that_cannot_reach_each_other() {
         for (one, other) in
             labels(first).flat_map(|one| labels(second).map(move |other| (one, other)))
         {
-            simulation.faults.cut(one, other);
-            simulation.faults.cut(other, one);
+            simulation.cut(one, other);
+            simulation.cut(other, one);
         }
         sleep(FEW_SECONDS).await;
         let status = simulation.status().await;
         let cause = format!("group {first} cannot reach group {second}");
         assert!(status.starts_with("degraded") && status.contains(&cause), "{status}");
         assert!(!status.contains("no majority"), "{status}");
-        simulation.faults.clear();
+        simulation.hardware.repair();
     }
 }

@@ -162,9 +162,9 @@ fn only_one_set_is_told_to_use_the_only_spare_and_none_while_a_repair_needs_it()
     assert_eq!(takers(&mut model), 0);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn status_says_what_five_replicas_lack_until_they_have_it() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     for (machine, zone) in (1..).zip(["a", "a", "b", "c", "b"]) {
         let config =
             cluster::Config { replicas: Some(5), zone: zone.into(), ..simulation.config(machine) };

@@ -2,21 +2,19 @@
 
 use std::time::Duration;
 
-use cluster::{
-    Client, RecoveryError,
-    health::HealthLevel,
-    inspect,
-    recovery::{Recovery, StoppedNode},
-    storage::Storage,
-};
+use cluster::{Client, RecoveryError, health::HealthLevel, inspect, recovery::Recovery};
 use protocol::Gid;
 use shardmaster::ConfigNum;
 use tokio::time::sleep;
+use wal::Disk;
 
-use crate::simulation::{Simulation, TIMEOUT, addr};
+use crate::{
+    simulation::{Simulation, TIMEOUT, addr},
+    storage::open_stopped,
+};
 
 async fn prepare(simulation: &Simulation, machine: u16) -> Result<Recovery, RecoveryError> {
-    let node = StoppedNode::open(simulation.storages[&machine].clone())?;
+    let node = open_stopped(simulation.volume(machine))?;
     node.prepare(&simulation.network("operator"), &[], TIMEOUT).await
 }
 
@@ -32,14 +30,14 @@ async fn go_on_from(simulation: &mut Simulation, survivor: u16) {
     prepare(simulation, survivor).await.unwrap().save().unwrap();
     // What `save` has written must survive a power failure.
     simulation.kill(survivor).await;
-    simulation.storages.retain(|machine, _| *machine == survivor);
+    simulation.remove_volumes_except(&[survivor]);
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
     simulation.wait_for_layout(3, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn survivor_keeps_a_write_for_which_it_has_only_voted() {
     for (survivor, other) in [(1, 2), (2, 1)] {
         let mut simulation = Simulation::with(3, 1).await;
@@ -53,7 +51,7 @@ async fn survivor_keeps_a_write_for_which_it_has_only_voted() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn recovered_store_is_healthy_and_issues_no_version_again() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.kill(3).await;
@@ -71,7 +69,7 @@ async fn recovered_store_is_healthy_and_issues_no_version_again() {
     assert!(client.put("key", "new").await.unwrap() > lost);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn survivor_without_the_snapshot_of_its_log_is_refused() {
     let mut simulation = Simulation::with(3, 1).await;
     for machine in 1..=3 {
@@ -79,7 +77,7 @@ async fn survivor_without_the_snapshot_of_its_log_is_refused() {
     }
     // After a recovery, the log begins at a snapshot.
     prepare(&simulation, 1).await.unwrap().save().unwrap();
-    let disk = simulation.storages[&1].disk("group-1").unwrap();
+    let disk = simulation.volume(1).disk("group-1");
     for name in disk.list().unwrap().iter().filter(|name| name.starts_with("snap-")) {
         disk.remove(name).unwrap();
     }
@@ -150,7 +148,7 @@ impl Behind {
 
 const KEYS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn survivor_keeps_its_keys_however_many_configurations_it_has_missed() {
     for (own, other) in [(Gid(1), Gid(2)), (Gid(2), Gid(1))] {
         let mut cluster = Behind::new(own).await;
@@ -171,7 +169,7 @@ async fn survivor_keeps_its_keys_however_many_configurations_it_has_missed() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn survivor_fetches_a_shard_that_had_left_and_was_about_to_return() {
     let mut cluster = Behind::new(Gid(1)).await;
     let key = cluster.keys_of(Gid(1)).await[0];
@@ -182,7 +180,7 @@ async fn survivor_fetches_a_shard_that_had_left_and_was_about_to_return() {
         for (from, to) in (1..=6).flat_map(|from| cluster.machines.iter().map(move |to| (from, to)))
         {
             if !cluster.machines.contains(&from) {
-                simulation.faults.delay(&format!("db{from}"), &format!("db{to}"), delay);
+                simulation.delay(&format!("db{from}"), &format!("db{to}"), delay);
             }
         }
     };
@@ -190,11 +188,11 @@ async fn survivor_fetches_a_shard_that_had_left_and_was_about_to_return() {
     cluster.assign(key, Gid(1)).await;
     sleep(Duration::from_millis(600)).await;
     cluster.lose_majority().await;
-    cluster.simulation.faults.clear();
+    cluster.simulation.hardware.repair();
     assert_eq!(cluster.recover().await.get(key).await.unwrap(), Some("new".into()));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn survivor_takes_nothing_from_another_cluster_at_the_same_addresses() {
     let mut own = Simulation::with(3, 1).await;
     add_second_set(&mut own).await;
@@ -205,7 +203,7 @@ async fn survivor_takes_nothing_from_another_cluster_at_the_same_addresses() {
     add_second_set(&mut other).await;
     // The survivors' directories are read on the network of the other cluster.
     let prepare = async |machine| {
-        let node = StoppedNode::open(own.storages[&machine].clone())?;
+        let node = open_stopped(own.volume(machine))?;
         node.prepare(&other.network("operator"), &[], Duration::from_secs(1)).await
     };
 

@@ -5,7 +5,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use cluster::{
@@ -27,9 +27,10 @@ use txn2pc::{
     MiniTransaction, Op, Query, QueryResult,
     layer::{ShardReply, ShardRequest},
 };
+use virtual_hardware::Fault;
 use wal::Disk;
 
-use crate::simulation::{Simulation, TIMEOUT, addr};
+use crate::simulation::{Simulation, TIMEOUT, addr, host};
 
 /// The prefixes of the keys and locks that are written before the snapshots, and after them.
 const PARTS: [&str; 2] = ["snapshot", "log"];
@@ -42,13 +43,13 @@ fn folder(release: &str) -> PathBuf {
     Path::new("../../../tests/data").join(release)
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn directories_of_0_1_keep_all_state() {
     check(&folder("0.1")).await;
 }
 
 /// With `cargo xtask golden`, this creates the folder of a new release. It never replaces one.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn directories_of_this_build_keep_all_state() {
     let release = folder(env!("CARGO_PKG_VERSION").rsplit_once('.').unwrap().0);
     let temporary = tempfile::tempdir().unwrap();
@@ -58,7 +59,7 @@ async fn directories_of_this_build_keep_all_state() {
     check(folder).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_reports_its_build_after_a_downgrade() {
     let mut simulation = Simulation::with(3, 1).await;
     let node = simulation.id(3).await;
@@ -81,7 +82,7 @@ async fn node_reports_its_build_after_a_downgrade() {
     timeout(TIMEOUT, reported).await.expect("the node reports its build");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_serves_the_service_names_of_0_1() {
     let simulation = Simulation::with(3, 1).await;
     let network = simulation.network("db2");
@@ -94,12 +95,21 @@ async fn node_serves_the_service_names_of_0_1() {
     }
 }
 
+/// Returns a simulation whose clocks show the day on which the folders are written. Later, their keys expire.
+fn at_time_of_fixtures() -> Simulation {
+    const SECONDS_SINCE_1970: i64 = 1_000_000;
+    let seconds = SECONDS_SINCE_1970 - UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
+    let simulation = Simulation::new();
+    let clocks = [1, 2, 3].map(|machine| Fault::WrongClock { machine: host(machine), seconds });
+    simulation.hardware.begin(&clocks);
+    simulation
+}
+
 /// Starts three nodes from `folder`, and looks for everything that [`write`] has left there.
 async fn check(folder: &Path) {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = at_time_of_fixtures();
     for machine in 1..=3 {
-        let storage = simulation.storages.entry(machine).or_default();
-        load(&folder.join(format!("data-{machine}")), "", &**storage);
+        load(&folder.join(format!("data-{machine}")), "", &*simulation.config(machine).storage);
         simulation.start(machine).await;
     }
     simulation.wait_for_layout(3, 1).await;
@@ -138,7 +148,11 @@ async fn check(folder: &Path) {
 
 /// Fills a new cluster, and saves a backup and what a crash of its nodes leaves.
 async fn write(folder: &Path) {
-    let simulation = Simulation::with(3, 1).await;
+    let mut simulation = at_time_of_fixtures();
+    for machine in 1..=3 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(3, 1).await;
     let client = simulation.client().await;
     let view = simulation.wait_for_layout(3, 1).await;
     let _first = write_part(&client, PARTS[0]).await;
@@ -155,12 +169,14 @@ async fn write(folder: &Path) {
         ShardReply::QueryResult(QueryResult::PreparedTxns(txns)) => assert_eq!(txns.len(), 2),
         other => panic!("{other:?}"),
     }
-    for (machine, storage) in &simulation.storages {
-        for (name, disk) in &*storage.disks.lock().unwrap() {
+    for machine in 1..=3 {
+        let volume = simulation.volume(machine);
+        for name in volume.list().into_iter().chain([String::new()]) {
+            let disk = volume.disk(&name);
             let dir = folder.join(format!("data-{machine}")).join(name);
             fs::create_dir_all(&dir).unwrap();
             for file in disk.list().unwrap() {
-                fs::write(dir.join(&file), wal::directory::read_file(disk, &file).unwrap())
+                fs::write(dir.join(&file), wal::directory::read_file(&*disk, &file).unwrap())
                     .unwrap();
             }
         }

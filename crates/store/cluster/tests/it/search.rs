@@ -6,12 +6,12 @@ use tokio::time::sleep;
 
 use crate::simulation::Simulation;
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn slow_links_cause_no_new_connections() {
     let simulation = Simulation::with(3, 1).await;
     for (one, other) in [("db1", "db2"), ("db1", "db3"), ("db2", "db3")] {
-        simulation.faults.delay(one, other, Duration::from_millis(75));
-        simulation.faults.delay(other, one, Duration::from_millis(75));
+        simulation.delay(one, other, Duration::from_millis(75));
+        simulation.delay(other, one, Duration::from_millis(75));
     }
     // The sudden delay may cause elections, whose winners open connections.
     sleep(Duration::from_secs(15)).await;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::simulation::Simulation;
 
 /// A new client calls a random replica, so most of these requests are forwarded to the silent leader.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn requests_at_any_replica_wait_for_at_most_one_timeout() {
     let simulation = Simulation::with(3, 1).await;
     let connections =
@@ -26,7 +26,7 @@ async fn requests_at_any_replica_wait_for_at_most_one_timeout() {
 
     let view = simulation.wait_for_layout(3, 1).await;
     let leader = view.leader(GroupId::Shards(FIRST_SET)).unwrap().node;
-    simulation.faults.isolate(view.registry.nodes[&leader].address.trim_end_matches(":7001"));
+    simulation.isolate(view.registry.nodes[&leader].address.trim_end_matches(":7001"));
 
     let started = Instant::now();
     let waits = join_all(clients.iter().map(async |(client, is_writer)| {

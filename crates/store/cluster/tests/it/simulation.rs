@@ -1,13 +1,14 @@
-//! Real nodes on a network and on disks in memory, for tests in virtual time.
+//! Real nodes on the machines of `virtual-hardware`, for tests that follow a script.
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     io,
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use cluster::{
@@ -16,68 +17,22 @@ use cluster::{
     overview::Overview,
     planner::{Severity, findings, plan},
     registry::{FIRST_SET, GroupId},
-    storage::Storage,
 };
 use futures_util::future::BoxFuture;
-use net::{Addr, Connection, FaultInjector, Freshness, Listener, MemoryNetwork, Network};
+use net::{Addr, Connection, Freshness, Listener, NameServer, Network};
 use protocol::{Gid, NodeId, Rng};
 use tokio::time::{Instant, sleep, timeout};
-use wal::{Disk, NodeStorage, OpenError, SimDisk, storage::SnapshotExecutor};
+use virtual_hardware::{Fault, Hardware, Machine, Volume};
+
+use crate::storage::VolumeStorage;
 
 pub const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// The time limit for any expected event.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 const WILDCARD: &str = "0.0.0.0:7001";
 
-#[derive(Default)]
-pub struct SimStorage {
-    pub disks: Mutex<BTreeMap<String, SimDisk>>,
-    /// Whether the deletion of a subdirectory fails after its first file, as if the node had crashed.
-    pub is_removal_cut_short: AtomicBool,
-}
-
-impl SimStorage {
-    /// Returns what a power cut would leave.
-    pub fn crash_image(&self, seed: u64) -> Arc<Self> {
-        let disks = self.disks.lock().unwrap();
-        let disks = disks.iter().map(|(name, disk)| (name.clone(), disk.crash_image(seed)));
-        Arc::new(Self { disks: Mutex::new(disks.collect()), ..Self::default() })
-    }
-}
-
-impl Storage for SimStorage {
-    fn disk(&self, name: &str) -> Result<Arc<dyn Disk>, OpenError> {
-        Ok(Arc::new(self.disks.lock().unwrap().entry(name.to_owned()).or_default().clone()))
-    }
-
-    fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.disks.lock().unwrap().keys().filter(|name| !name.is_empty()).cloned().collect())
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        let mut disks = self.disks.lock().unwrap();
-        if self.is_removal_cut_short.load(Relaxed) {
-            disks[name]
-                .remove(wal::directory::IDENTITY_FILE)
-                .and_then(|()| disks[name].sync_dir())?;
-            return Err(io::Error::other("the power has failed"));
-        }
-        disks.remove(name);
-        Ok(())
-    }
-
-    fn log_config(&self, _: GroupId) -> wal::Config {
-        wal::Config { inline: true, ..wal::Config::small() }
-    }
-
-    fn adapt(&self, replica: NodeStorage) -> NodeStorage {
-        let executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(std::future::ready(()))));
-        NodeStorage { snapshot_executor: executor, ..replica }
-    }
-}
-
-/// The network of one machine.
-struct Machine {
+/// The network of a node, which may listen on the wildcard address.
+struct NodeNetwork {
     network: Arc<dyn Network>,
     /// The address that a node on the machine really listens on.
     addr: Addr,
@@ -91,7 +46,7 @@ struct Bound {
     addr: Addr,
 }
 
-impl Network for Machine {
+impl Network for NodeNetwork {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async {
             let listener = self.network.listen(&self.addr).await?;
@@ -128,19 +83,19 @@ impl Listener for Bound {
 
 /// Machines with the names `db1`, `db2` and so on, of which the first three are in `--join`.
 pub struct Simulation {
-    pub faults: FaultInjector,
-    pub rng: Rng,
+    pub hardware: Hardware,
     pub join: Vec<Addr>,
     /// Whether the nodes listen on `0.0.0.0`, and so are not told their addresses.
     pub is_on_wildcard: bool,
-    pub storages: BTreeMap<u16, Arc<SimStorage>>,
     pub nodes: BTreeMap<u16, Node>,
-    /// How far the clock of a machine is ahead, from its next start on.
-    pub clock_errors: BTreeMap<u16, Duration>,
     /// The number of connections that the nodes have opened.
     pub connections: Arc<AtomicUsize>,
-    started: Instant,
-    network: Arc<dyn Network>,
+    rng: RefCell<Rng>,
+}
+
+/// Returns the name by which a fault refers to a machine.
+pub fn host(machine: u16) -> String {
+    format!("db{machine}")
 }
 
 pub fn addr(machine: u16) -> Addr {
@@ -152,26 +107,21 @@ fn machine_at(addr: &str) -> u16 {
 }
 
 impl Simulation {
-    pub async fn new(seed: u64) -> Self {
-        // tarpc compares deadlines with the real clock, which a slow run must not let overtake this one.
-        sleep(Duration::from_secs(3600)).await;
+    /// Returns a simulation without machines. Their links and disks take no time, unless a fault says so.
+    pub fn new() -> Self {
         Self {
-            faults: FaultInjector::new(),
-            rng: Rng::new(seed),
+            hardware: Hardware::without_latency(),
             join: [1, 2, 3].map(addr).into(),
             is_on_wildcard: false,
-            storages: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            clock_errors: BTreeMap::new(),
             connections: Arc::default(),
-            started: Instant::now(),
-            network: Arc::new(MemoryNetwork::new()),
+            rng: Rng::new(net::random_nonce()).into(),
         }
     }
 
     /// Starts `count` machines, and waits until their layout has `sets` replica sets.
     pub async fn with(count: u16, sets: usize) -> Self {
-        let mut simulation = Self::new(0).await;
+        let mut simulation = Self::new();
         for machine in 1..=count {
             simulation.start(machine).await;
         }
@@ -179,27 +129,66 @@ impl Simulation {
         simulation
     }
 
-    pub fn network(&self, label: &str) -> Arc<dyn Network> {
-        Arc::new(self.faults.wrap(Arc::clone(&self.network), label))
+    fn rng(&self) -> Rng {
+        Rng::new(self.rng.borrow_mut().next_u64())
     }
 
-    pub fn config(&mut self, machine: u16) -> Config {
-        let error = self.clock_errors.get(&machine).copied().unwrap_or_default();
-        let started = self.started;
-        let epoch = UNIX_EPOCH + Duration::from_secs(1_000_000) + error;
-        let network = self.network(&format!("db{machine}"));
+    /// Returns the machine that is called `name`, which is added at its first use.
+    pub fn machine(&self, name: &str) -> Arc<Machine> {
+        let add = || self.hardware.add_machine(name, &mut self.rng());
+        self.hardware.machine(name).unwrap_or_else(add)
+    }
+
+    pub fn network(&self, name: &str) -> Arc<dyn Network> {
+        self.machine(name).network()
+    }
+
+    /// Returns the data directory of a machine. A machine without one gets an empty one.
+    pub fn volume(&self, machine: u16) -> Arc<Volume> {
+        self.machine(&host(machine)).volume().unwrap_or_else(|| {
+            let empty = Volume::without_latency(self.rng());
+            self.insert_volume(machine, Arc::clone(&empty));
+            empty
+        })
+    }
+
+    pub fn insert_volume(&self, machine: u16, volume: Arc<Volume>) {
+        self.machine(&host(machine)).insert_volume(volume);
+    }
+
+    pub fn remove_volume(&self, machine: u16) -> Arc<Volume> {
+        self.machine(&host(machine)).remove_volume().expect("the machine has a volume")
+    }
+
+    /// Takes the volumes out of all machines but the `survivors`.
+    pub fn remove_volumes_except(&self, survivors: &[u16]) {
+        for name in self.hardware.names() {
+            if !survivors.iter().any(|&survivor| host(survivor) == name) {
+                self.machine(&name).remove_volume();
+            }
+        }
+    }
+
+    /// Returns an image of `volume` on a new disk.
+    pub fn copy(&self, volume: &Volume) -> Arc<Volume> {
+        volume.copy(self.rng())
+    }
+
+    pub fn config(&self, machine: u16) -> Config {
+        let hardware = self.machine(&host(machine));
+        let network = NodeNetwork {
+            network: hardware.network(),
+            addr: addr(machine),
+            connections: Arc::clone(&self.connections),
+        };
         Config {
-            clock: Arc::new(move || epoch + started.elapsed()),
+            clock: Arc::new(move || hardware.time_of_day()),
             listen: if self.is_on_wildcard { WILDCARD.into() } else { addr(machine) },
             join: self.join.clone(),
             down_after: DOWN_AFTER,
             snapshot_bytes: 64 << 10,
-            storage: self.storages.entry(machine).or_default().clone(),
-            network: Arc::new(Machine {
-                network,
-                addr: addr(machine),
-                connections: Arc::clone(&self.connections),
-            }),
+            storage: Arc::new(VolumeStorage { volume: self.volume(machine), has_latency: true }),
+            network: Arc::new(network),
             ..Config::new("")
         }
     }
@@ -211,8 +200,7 @@ impl Simulation {
 
     /// Cuts the power of a machine.
     pub async fn kill(&mut self, machine: u16) {
-        let image = self.storages[&machine].crash_image(self.rng.next_u64());
-        self.storages.insert(machine, image);
+        self.machine(&host(machine)).cut_power();
         self.nodes.remove(&machine);
         // Virtual time advances only once the node's tasks have ended.
         sleep(Duration::from_millis(1)).await;
@@ -221,7 +209,7 @@ impl Simulation {
     /// Restarts a machine with an empty disk.
     pub async fn wipe(&mut self, machine: u16) {
         self.kill(machine).await;
-        self.storages.remove(&machine);
+        self.remove_volume(machine);
         self.start(machine).await;
     }
 
@@ -230,10 +218,10 @@ impl Simulation {
         let mut disks = Vec::new();
         for (from, to) in moves {
             self.kill(*from).await;
-            disks.push((*to, self.storages.remove(from).unwrap()));
+            disks.push((*to, self.remove_volume(*from)));
         }
         for (machine, disk) in disks {
-            self.storages.insert(machine, disk);
+            self.insert_volume(machine, disk);
             self.start(machine).await;
         }
     }
@@ -272,12 +260,6 @@ impl Simulation {
         let mut nodes = admin.registry().nodes.iter();
         let (node, _) = nodes.rfind(|(_, entry)| entry.address == addr(machine).as_str()).unwrap();
         check_stop(admin.registry(), &self.inspect().await, *node)
-    }
-
-    /// Cuts the links between two hosts, in both directions.
-    pub fn cut(&self, one: &str, other: &str) {
-        self.faults.cut(one, other);
-        self.faults.cut(other, one);
     }
 
     /// Returns the machines of the first set, of which the first leads its shards.
@@ -335,5 +317,45 @@ impl Simulation {
                 plan(&view)
             );
         }
+    }
+}
+
+/// Shorthands for the faults that the scripts use most.
+impl Simulation {
+    /// Cuts the links between two hosts, in both directions.
+    pub fn separate(&self, one: &str, other: &str) {
+        self.hardware.begin(&Fault::partition(&[one], &[other]));
+    }
+
+    pub fn cut(&self, from: &str, to: &str) {
+        self.hardware.begin(&Fault::cuts(&[from], &[to]));
+    }
+
+    pub fn isolate(&self, host: &str) {
+        self.hardware.begin(&[Fault::Isolation { machine: host.into() }]);
+    }
+
+    pub fn delay(&self, from: &str, to: &str, latency: Duration) {
+        self.hardware.begin(&[Fault::Latency { from: from.into(), to: to.into(), latency }]);
+    }
+
+    pub fn limit_packets(&self, from: &str, to: &str, max_bytes: usize) {
+        self.hardware.begin(&[Fault::PacketLimit { from: from.into(), to: to.into(), max_bytes }]);
+    }
+
+    pub fn set_name_server(&self, host: &str, server: NameServer) {
+        self.hardware.begin(&[Fault::NameServer { machine: host.into(), server }]);
+    }
+
+    /// Lets `name` stand for `addrs`.
+    pub fn set_addrs(&self, name: &Addr, addrs: &[Addr]) {
+        let fault = Fault::Name { name: name.clone(), addrs: addrs.into(), seen_by: None };
+        self.hardware.begin(&[fault]);
+    }
+
+    /// Lets `name` stand for `addrs`, but only on `host`.
+    pub fn set_addrs_for(&self, host: &str, name: &Addr, addrs: &[Addr]) {
+        let seen_by = Some(host.into());
+        self.hardware.begin(&[Fault::Name { name: name.clone(), addrs: addrs.into(), seen_by }]);
     }
 }

@@ -19,7 +19,6 @@ use paxosrsm::memory::MemoryLimit;
 use protocol::Gid;
 use tokio::time::{Instant, sleep, timeout};
 use txn2pc::Op;
-use wal::SimDisk;
 
 use crate::{
     simulation::{Simulation, TIMEOUT, addr},
@@ -36,7 +35,7 @@ async fn start() -> (Simulation, Client) {
 }
 
 async fn start_with(adjust: impl Fn(u16, &mut Config)) -> (Simulation, Client) {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     for machine in 1..=3 {
         let mut config = simulation.config(machine);
         adjust(machine, &mut config);
@@ -47,7 +46,7 @@ async fn start_with(adjust: impl Fn(u16, &mut Config)) -> (Simulation, Client) {
     (simulation, client)
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn change_history_does_not_fill_the_quota() {
     let (_simulation, client) = start().await;
     let mut watch = client.watch(KeyRange::prefix("k"), None).await.unwrap();
@@ -57,7 +56,7 @@ async fn change_history_does_not_fill_the_quota() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn values_kept_for_retries_do_not_fill_the_quota() {
     let (_simulation, client) = start().await;
     for number in 0..60 {
@@ -92,7 +91,7 @@ async fn assert_full(simulation: &Simulation, client: &Client, machine: u16) {
     assert!(status.starts_with("alarm") && status.contains(&alarm), "{status}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_with_the_least_memory_limits_the_data_until_keys_are_deleted() {
     for small in 1..=3 {
         let (simulation, client, _) = start_with_memory(small).await;
@@ -113,7 +112,7 @@ async fn node_with_the_least_memory_limits_the_data_until_keys_are_deleted() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn full_store_is_ready_and_is_restarted_with_more_room() {
     let (mut simulation, client) = start().await;
     for key in 0..40 {
@@ -134,7 +133,7 @@ async fn full_store_is_ready_and_is_restarted_with_more_room() {
     client.put("k", VALUE).await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn resident_memory_stops_writes_and_locks_whatever_takes_it() {
     let (simulation, client, resident) = start_with_memory(2).await;
     resident.store(MEMORY_BYTES / 10 * 9, Relaxed);
@@ -147,7 +146,7 @@ async fn resident_memory_stops_writes_and_locks_whatever_takes_it() {
 }
 
 /// Each refusal once left the status of its abort, until the client's session was full.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn refused_transactions_leave_neither_statuses_nor_locks() {
     let (mut simulation, _, resident) = start_with_memory(1).await;
     for machine in 4..=6 {
@@ -196,7 +195,7 @@ async fn refused_transactions_leave_neither_statuses_nor_locks() {
 }
 
 /// The memory that a backup frees stays resident.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn writes_that_a_backup_has_stopped_resume_after_it() {
     let (simulation, client, resident) = start_with_memory(3).await;
     client.put("k", "v").await.unwrap();
@@ -208,7 +207,7 @@ async fn writes_that_a_backup_has_stopped_resume_after_it() {
     client.put("k", "v").await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_follows_a_change_of_its_memory_limit() {
     let bytes = Arc::new(AtomicU64::new(MemoryLimit::MIN_BYTES));
     let current = Arc::clone(&bytes);
@@ -239,18 +238,18 @@ async fn start_limited(by_memory: bool) -> (Simulation, Client) {
 }
 
 /// The writes wait for a slow link, so the leader's measurements lack them.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn keys_of_a_store_that_many_clients_have_filled_fit_into_its_nodes() {
     for by_memory in [true, false] {
         let (simulation, client) = start_limited(by_memory).await;
         for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
             let delay = Duration::from_millis(200);
-            simulation.faults.delay(&format!("db{from}"), &format!("db{to}"), delay);
+            simulation.delay(&format!("db{from}"), &format!("db{to}"), delay);
         }
         sleep(Duration::from_secs(5)).await;
         let client = client.with_timeout(TIMEOUT);
         join_all((0..45).map(|key| client.put(key.to_string(), &VALUE[..7000]))).await;
-        simulation.faults.clear();
+        simulation.hardware.repair();
         let mut needed = Room::default();
         for (key, entry) in client.list(KeyRange::default()).await.unwrap() {
             needed += Room::for_key(&Put { key, value: entry.value, deadline: None });
@@ -261,7 +260,7 @@ async fn keys_of_a_store_that_many_clients_have_filled_fit_into_its_nodes() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn limits_of_the_data_are_lifted_only_while_a_restore_runs() {
     for by_memory in [true, false] {
         let (simulation, client) = start_limited(by_memory).await;
@@ -276,10 +275,10 @@ async fn limits_of_the_data_are_lifted_only_while_a_restore_runs() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn limits_stay_lifted_during_a_long_restore_and_return_after_it_is_killed() {
     const BEYOND_LEASE: Duration = Duration::from_secs(32);
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     let config =
         Config { join: Vec::new(), is_single_node: true, quota_bytes: 1, ..simulation.config(1) };
     simulation.nodes.insert(1, Node::start(config).await.unwrap());
@@ -292,15 +291,13 @@ async fn limits_stay_lifted_during_a_long_restore_and_return_after_it_is_killed(
     assert!(client.put("new key", "v").await.is_err());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn spare_reports_that_its_disk_is_too_small() {
     let (mut simulation, client) = start().await;
     for key in 0..10 {
         client.put(key.to_string(), VALUE).await.unwrap();
     }
-    let disk = SimDisk::new();
-    disk.set_quota(Some(100_000));
-    simulation.storages.entry(4).or_default().disks.lock().unwrap().insert(String::new(), disk);
+    simulation.volume(4).disk("").set_quota(Some(100_000));
     simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
     sleep(Duration::from_secs(1)).await;

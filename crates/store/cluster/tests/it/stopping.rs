@@ -33,7 +33,7 @@ async fn assert_waits(simulation: &Simulation, machine: u16) {
     assert_matches!(result, Err(StopObstacle::NotYet(_)), "db{machine}: {result:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_is_not_safe_to_stop_the_moment_that_another_has_stopped() {
     let mut simulation = Simulation::with(3, 1).await;
     for (stopped, next) in [(1, 2), (2, 3), (3, 1)] {
@@ -45,7 +45,7 @@ async fn node_is_not_safe_to_stop_the_moment_that_another_has_stopped() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn only_the_own_set_keeps_a_node_from_stopping() {
     let mut simulation = Simulation::with(7, 2).await;
     let registry = simulation.admin().await.overview().await.registry;
@@ -63,9 +63,9 @@ async fn only_the_own_set_keeps_a_node_from_stopping() {
     restart_each(&mut simulation, &first).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn two_of_five_replicas_may_be_stopped() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     for machine in 1..=5 {
         let config = Config { replicas: Some(5), ..simulation.config(machine) };
         simulation.nodes.insert(machine, Node::start(config).await.unwrap());
@@ -77,9 +77,9 @@ async fn two_of_five_replicas_may_be_stopped() {
     assert_waits(&simulation, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn only_voter_is_never_safe_to_stop() {
-    let mut simulation = Simulation::new(0).await;
+    let mut simulation = Simulation::new();
     simulation.join.truncate(2);
     simulation.start(1).await;
     simulation.start(2).await;
@@ -88,7 +88,7 @@ async fn only_voter_is_never_safe_to_stop() {
     assert_eq!(simulation.check_stop(2).await, Ok(()), "it is a learner");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn leader_is_not_safe_to_stop_while_its_followers_do_not_reach_each_other() {
     let simulation = Simulation::with(3, 1).await;
     let [leader, one, other] = simulation.by_role().await[..] else { panic!("three nodes") };
@@ -98,11 +98,11 @@ async fn leader_is_not_safe_to_stop_while_its_followers_do_not_reach_each_other(
     // The first cut lets the connections go on that an earlier check has opened.
     assert_eq!(simulation.check_stop(leader).await, Ok(()));
     let name = Addr::from(format!("{other}:7001"));
-    let refuse_new = || simulation.faults.set_addrs_for(&one, &name, &["firewall:7001".into()]);
+    let refuse_new = || simulation.set_addrs_for(&one, &name, &["firewall:7001".into()]);
     let cuts: [(&dyn Fn(), &str); 3] = [
         (&refuse_new, "does not reach node"),
-        (&|| simulation.cut(&one, &other), "do not reach each other"),
-        (&|| simulation.faults.limit_packets(&one, &other, 1400), "does not reach node"),
+        (&|| simulation.separate(&one, &other), "do not reach each other"),
+        (&|| simulation.limit_packets(&one, &other, 1400), "does not reach node"),
     ];
     for (cut, problem) in cuts {
         cut();
@@ -112,21 +112,20 @@ async fn leader_is_not_safe_to_stop_while_its_followers_do_not_reach_each_other(
         assert!(status.starts_with("degraded: 3 of 3 nodes up, one failure stops it"), "{status}");
         assert!(status.contains(problem), "{status}");
 
-        simulation.faults.clear();
-        simulation.faults.set_addrs_for(&one, &name, std::slice::from_ref(&name));
+        simulation.hardware.repair();
         sleep(Duration::from_secs(5)).await;
         assert_eq!(simulation.check_stop(leader).await, Ok(()));
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn follower_that_lacks_one_large_write_does_not_count() {
     let simulation = Simulation::with(3, 1).await;
     let [leader, starved, other] = simulation.by_role().await[..] else { panic!("three nodes") };
 
     // The heartbeats pass, and so does the test of the links.
     for from in [leader, other] {
-        simulation.faults.limit_packets(&format!("db{from}"), &format!("db{starved}"), 12 << 10);
+        simulation.limit_packets(&format!("db{from}"), &format!("db{starved}"), 12 << 10);
     }
     simulation.client().await.put("key", vec![0; 100 << 10]).await.unwrap();
 
@@ -135,7 +134,7 @@ async fn follower_that_lacks_one_large_write_does_not_count() {
     assert!(status.starts_with("degraded") && status.contains("is catching up"), "{status}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn requests_to_test_a_link_wait_for_their_turn() {
     const MAX_LINK_TESTS: usize = 16;
     let simulation = Simulation::with(3, 1).await;
@@ -154,8 +153,8 @@ async fn requests_to_test_a_link_wait_for_their_turn() {
     // The nodes open some of their own connections only a few seconds after their start.
     sleep(Duration::from_secs(15)).await;
     let delay = Duration::from_millis(100);
-    simulation.faults.delay("db1", "db2", delay);
-    simulation.faults.delay("db2", "db1", delay);
+    simulation.delay("db1", "db2", delay);
+    simulation.delay("db2", "db1", delay);
     simulation.connections.store(0, Relaxed);
 
     let calls = (0..3 * MAX_LINK_TESTS).map(|_| client.call(asked, Request::Reach([other].into())));

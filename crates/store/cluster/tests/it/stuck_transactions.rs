@@ -42,15 +42,15 @@ async fn prepare_across_cut(simulation: &Simulation, near: Gid, far: Gid) {
     let label = |node| view.registry.nodes[&node].address.split(':').next().unwrap();
     for one in view.registry.nodes_of(near).map(label).chain(["client"]) {
         for other in view.registry.nodes_of(far).map(label) {
-            simulation.faults.cut(one, other);
-            simulation.faults.cut(other, one);
+            simulation.cut(one, other);
+            simulation.cut(other, one);
         }
     }
 
     assert!(client.transaction(write).await.unwrap_err().is_outcome_unknown());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn status_names_the_step_that_resolves_a_stuck_transaction() {
     let simulation = Simulation::with(9, 3).await;
     prepare_across_cut(&simulation, Gid(2), Gid(3)).await;
@@ -67,7 +67,7 @@ async fn status_names_the_step_that_resolves_a_stuck_transaction() {
     assert!(!status.contains(STEP), "{status}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn transaction_is_not_stuck_while_it_is_young_or_its_group_has_just_returned() {
     let mut view = Simulation::with(3, 1).await.admin().await.overview().await;
     let txn = TxnHandle { id: TxnId::NONE, participants: vec![ShardId(0)] };

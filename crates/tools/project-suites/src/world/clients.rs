@@ -8,7 +8,7 @@ use project::{
 };
 use protocol::NodeId;
 use tokio::sync::{mpsc, oneshot};
-use virtual_hardware::event_log::hash;
+use virtual_time::event_log::hash;
 
 use super::{World, millis, seconds};
 use crate::{
@@ -120,10 +120,10 @@ pub(crate) struct Task<T> {
 impl<Q: Judged> World<Q> {
     /// Starts a client of the design on a new machine.
     pub(crate) fn add_client(&mut self) -> NodeId {
-        assert!(!self.links.has_cuts(), "a new client would bridge the cut: add it earlier");
+        assert!(self.links.cuts.is_empty(), "a new client would bridge the cut: add it earlier");
         let last = *self.machines.keys().last().expect("there are servers");
         let id = FIRST_CLIENT.max(NodeId(last.0 + 1));
-        self.add_machine(id, None);
+        self.add_machine(id);
         let hardware = self.power_on(id);
         let host = Host::new(id, hardware, &self.program.servers, self.draws.rng.next_u64());
 

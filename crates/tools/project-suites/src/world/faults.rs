@@ -1,15 +1,10 @@
-//! The faults of machines, disks and links.
+//! The faults that a test can ask for. Each is told in the trace, and most are made of those of the hardware.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::atomic::Ordering::Relaxed,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use net::FaultInjector;
 use project::machine::name;
 use protocol::NodeId;
-use virtual_hardware::disk::Condition;
+use virtual_hardware::{Condition, Fault};
 
 use super::{Judged, World, millis, names};
 use crate::trace::{self, Kind};
@@ -26,55 +21,28 @@ struct Link {
     to: NodeId,
 }
 
-/// The state of all links. A link is blocked while it is cut or stalled.
+impl Link {
+    fn cut(self) -> [Fault; 1] {
+        [Fault::Cut { from: name(self.from), to: name(self.to) }]
+    }
+}
+
+/// The faults of links that are in force.
+#[derive(Default)]
 pub(super) struct Links {
-    pub(super) injector: FaultInjector,
-    cuts: BTreeSet<Link>,
+    /// The cuts that the test has made.
+    pub(super) cuts: Vec<Fault>,
     /// The description of each fault that has made the `cuts`.
     reasons: Vec<String>,
-    /// The end of each stall.
+    /// The end of each stall, which is a short cut.
     stalls: BTreeMap<Link, Duration>,
     /// A machine whose links do not stall.
     never_stalled: Option<NodeId>,
 }
 
-impl Links {
-    pub(super) fn new(injector: FaultInjector) -> Self {
-        Self {
-            injector,
-            cuts: BTreeSet::new(),
-            reasons: Vec::new(),
-            stalls: BTreeMap::new(),
-            never_stalled: None,
-        }
-    }
-
-    /// Creates both links between two machines.
-    pub(super) fn connect(&self, a: NodeId, b: NodeId, latency: Duration) {
-        self.injector.delay(&name(a), &name(b), latency);
-        self.injector.delay(&name(b), &name(a), latency);
-    }
-
-    pub(super) fn has_cuts(&self) -> bool {
-        !self.cuts.is_empty()
-    }
-
-    fn cut(&mut self, senders: &[NodeId], receivers: &[NodeId]) {
-        for &from in senders {
-            for &to in receivers {
-                self.cuts.insert(Link { from, to });
-                self.update(Link { from, to });
-            }
-        }
-    }
-
-    fn update(&self, link: Link) {
-        if self.cuts.contains(&link) || self.stalls.contains_key(&link) {
-            self.injector.cut(&name(link.from), &name(link.to));
-        } else {
-            self.injector.heal(&name(link.from), &name(link.to));
-        }
-    }
+/// Returns the name of each machine.
+fn each_name(machines: &[NodeId]) -> Vec<String> {
+    machines.iter().copied().map(name).collect()
 }
 
 /// Faults of machines.
@@ -91,10 +59,12 @@ impl<Q: Judged> World<Q> {
     /// a plain [`crash`](Self::crash) rarely meets one.
     pub(crate) fn crash_during_sync(&mut self, servers: &[NodeId]) {
         self.tell(format!("syncs hang: {}", names(servers)));
-        self.set_disks(servers, Condition::Hung);
+        let hang = |machine| Fault::Disk { machine, condition: Condition::Hung };
+        let hangs: Vec<_> = each_name(servers).into_iter().map(hang).collect();
+        self.hardware.begin(&hangs);
         self.pass_between(millis(50)..millis(400));
         self.crash(servers);
-        self.set_disks(servers, Condition::Sound);
+        self.hardware.end(&hangs);
     }
 
     /// Lets the design's own logs hang for `time`, while the given layers can sync theirs. Then cuts the power
@@ -110,7 +80,10 @@ impl<Q: Judged> World<Q> {
     /// Starts those of the `servers` that are down and not destroyed.
     pub(crate) fn restart(&mut self, servers: &[NodeId]) {
         let mut down = servers.to_vec();
-        down.retain(|id| self.machines[id].runtime.is_none() && self.machines[id].volume.is_some());
+        down.retain(|id| {
+            let machine = &self.machines[id];
+            machine.runtime.is_none() && machine.hardware.volume().is_some()
+        });
         if !down.is_empty() {
             self.tell(format!("restart: {}", names(&down)));
         }
@@ -124,7 +97,7 @@ impl<Q: Judged> World<Q> {
         self.tell(format!("destroyed for good: {}", names(servers)));
         for &id in servers {
             self.power_off(id);
-            self.machine(id).volume = None;
+            self.machine(id).hardware.remove_volume();
         }
     }
 
@@ -155,17 +128,11 @@ impl<Q: Judged> World<Q> {
         let Some(runtime) = machine.runtime.take() else { return };
 
         // The disk goes first, so that no destructor of the design can save anything.
-        machine.volume = machine.volume.take().map(|volume| volume.cut_power());
+        machine.hardware.cut_power();
         trace::set_running_machine(Some(id));
         drop(runtime);
         trace::set_running_machine(None);
         self.clients.remove(&id);
-    }
-
-    fn set_disks(&mut self, servers: &[NodeId], condition: Condition) {
-        for volume in servers.iter().filter_map(|id| self.machines[id].volume.as_ref()) {
-            volume.set(condition);
-        }
     }
 
     fn machines_where(&self, holds: impl Fn(&super::Machine) -> bool) -> Vec<NodeId> {
@@ -180,40 +147,36 @@ impl<Q: Judged> World<Q> {
     pub(crate) fn cut_off(&mut self, side: &[NodeId]) {
         let others: Vec<_> =
             self.machines.keys().copied().filter(|id| !side.contains(id)).collect();
-        self.links.cut(side, &others);
-        self.links.cut(&others, side);
-        self.tell_cut(format!("cut off from all others: {}", names(side)));
+        let cuts = Fault::partition(&each_name(side), &each_name(&others));
+        self.cut(cuts, format!("cut off from all others: {}", names(side)));
     }
 
     /// Cuts all links between a machine of `a` and one of `b`.
     pub(crate) fn separate(&mut self, a: &[NodeId], b: &[NodeId]) {
-        self.links.cut(a, b);
-        self.links.cut(b, a);
-        self.tell_cut(format!("no link between {} and {}", names(a), names(b)));
+        let cuts = Fault::partition(&each_name(a), &each_name(b));
+        self.cut(cuts, format!("no link between {} and {}", names(a), names(b)));
     }
 
     /// Blocks all that the `senders` send to the `receivers`. Open connections still work the other way.
     pub(crate) fn cut_one_way(&mut self, senders: &[NodeId], receivers: &[NodeId]) {
-        self.links.cut(senders, receivers);
-        self.tell_cut(format!("nothing gets from {} to {}", names(senders), names(receivers)));
+        let cuts = Fault::cuts(&each_name(senders), &each_name(receivers));
+        self.cut(cuts, format!("nothing gets from {} to {}", names(senders), names(receivers)));
     }
 
     /// Ends all cuts.
     pub(crate) fn heal(&mut self) {
-        if self.links.has_cuts() {
+        if !self.links.cuts.is_empty() {
             self.tell("all links are healed");
         }
         self.links.reasons.clear();
-        for link in std::mem::take(&mut self.links.cuts) {
-            self.links.update(link);
-        }
+        self.hardware.end(&std::mem::take(&mut self.links.cuts));
     }
 
     /// Breaks the open connections between a machine of `a` and one of `b`, which loses what is on its way.
     pub(crate) fn reset_connections(&mut self, a: &[NodeId], b: &[NodeId]) {
         for &one in a {
             for &other in b {
-                self.links.injector.reset(&name(one), &name(other));
+                self.hardware.reset_connections(&name(one), &name(other));
             }
         }
     }
@@ -242,7 +205,9 @@ impl<Q: Judged> World<Q> {
         self.is_lossy.load(Relaxed)
     }
 
-    fn tell_cut(&mut self, reason: String) {
+    fn cut(&mut self, cuts: Vec<Fault>, reason: String) {
+        self.hardware.begin(&cuts);
+        self.links.cuts.extend(cuts);
         self.tell(&reason);
         self.links.reasons.push(reason);
     }
@@ -257,7 +222,7 @@ impl<Q: Judged> World<Q> {
                 let text = format!("[network breaks the connections with {}]", name(link.from));
                 trace::record(Kind::Call, Some(link.to), text);
             }
-            self.links.update(link);
+            self.hardware.end(&link.cut());
         }
 
         if self.is_lossy() && self.draws.rng.chance(STALL_RATE) {
@@ -267,8 +232,10 @@ impl<Q: Judged> World<Q> {
             if self.links.never_stalled.is_some_and(|id| id == link.from || id == link.to) {
                 return;
             }
-            self.links.stalls.insert(link, self.now + rng.between(Duration::ZERO, MAX_STALL));
-            self.links.update(link);
+            let end = self.now + rng.between(Duration::ZERO, MAX_STALL);
+            if self.links.stalls.insert(link, end).is_none() {
+                self.hardware.begin(&link.cut());
+            }
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::{io, sync::Arc};
 
-use cluster::{registry::GroupId, storage::Storage};
-use virtual_hardware::disk::Volume;
+use cluster::{RecoveryError, recovery::StoppedNode, registry::GroupId, storage::Storage};
+use virtual_hardware::Volume;
 use wal::{Disk, NodeStorage, OpenError};
 
 pub struct VolumeStorage {
@@ -22,8 +22,7 @@ impl Storage for VolumeStorage {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.volume.remove(name);
-        Ok(())
+        self.volume.remove(name)
     }
 
     fn log_config(&self, _: GroupId) -> wal::Config {
@@ -33,4 +32,9 @@ impl Storage for VolumeStorage {
     fn adapt(&self, replica: NodeStorage) -> NodeStorage {
         if self.has_latency { self.volume.add_latency(replica) } else { replica }
     }
+}
+
+/// Opens a data directory as `synod node recover` does.
+pub fn open_stopped(volume: Arc<Volume>) -> Result<StoppedNode, RecoveryError> {
+    StoppedNode::open(Arc::new(VolumeStorage { volume, has_latency: false }))
 }

@@ -8,7 +8,7 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
-use crate::clock::now;
+use crate::now;
 
 /// The hash of all events so far.
 pub static HASH: AtomicU64 = AtomicU64::new(0);
