@@ -213,7 +213,8 @@ fn failed_seed(output: &ProcessOutput) -> Option<u64> {
 fn invariant(page: &str, message: &str) -> Option<(String, String)> {
     let (name, rest) = message.split_once(": ")?;
     let parsed = Page::parse(page);
-    let row = parsed.rows(&(0..page.len())).into_iter().find(|row| parsed.content(row[0]) == name)?;
+    let row =
+        parsed.rows(&(0..page.len())).into_iter().find(|row| parsed.content(row[0]) == name)?;
     Some((format!("{} ({name}).", parsed.content(row.get(1)?)), rest.to_owned()))
 }
 

@@ -35,8 +35,21 @@ const PATH_VARIABLES: [&str; 3] = ["CARGO_MANIFEST_", "CARGO_BIN_EXE_", "CARGO_T
 const ARCHITECTURE: &str = "docs/layers/architecture.md";
 
 /// Crates that every crate may use in its tests.
-const TEST_TOOLS: [&str; 5] =
-    ["simulator", "history-checker", "group-simulation", "layer-simulations", "layer-suites"];
+const TEST_TOOLS: [&str; 7] = [
+    "simulator",
+    "history-checker",
+    "virtual-time",
+    "virtual-time-macros",
+    "group-simulation",
+    "layer-simulations",
+    "layer-suites",
+];
+
+/// The ways to pause tokio's clock. Written in two parts, so that this file does not contain them.
+const CLOCK_PAUSES: [&str; 2] = [concat!("start_", "paused"), concat!("time::", "pause")];
+/// The runtime of virtual time, and the test of what `net` does for a program that only pauses the clock.
+const MAY_PAUSE_CLOCK: [&str; 2] =
+    ["crates/tools/virtual-time/src/process.rs", "crates/base/net/tests/it/lagging_clock.rs"];
 
 /// Runs all checks and prints what they find. Returns false if they found anything.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
@@ -80,6 +93,11 @@ fn check_file(path: &str, text: &str) -> Vec<String> {
         findings.push(format!(
             "{path}: a copy of the built tree would keep this tree's path from `env!`; \
              use a relative path, or `simulator::binary_path`"
+        ));
+    }
+    if pauses_clock_without_seed(path, text) {
+        findings.push(format!(
+            "{path}: a test that only pauses tokio's clock does not repeat; use `#[virtual_time::test]`"
         ));
     }
     findings.extend(layer_errors::check(path, text));
@@ -150,6 +168,13 @@ fn long_tests_of_verdicts(files: &Files) -> Vec<String> {
 /// Whether `source` reads a path within the tree when it is compiled.
 fn compiles_path_in(source: &str) -> bool {
     PATH_VARIABLES.iter().any(|variable| source.contains(&format!("env!(\"{variable}")))
+}
+
+/// Whether a file pauses tokio's clock by itself.
+fn pauses_clock_without_seed(path: &str, source: &str) -> bool {
+    path.ends_with(".rs")
+        && !MAY_PAUSE_CLOCK.contains(&path)
+        && CLOCK_PAUSES.iter().any(|pause| source.contains(pause))
 }
 
 /// Whether a text names an absolute path below `folder`. Addresses on the web do not count.
@@ -244,6 +269,13 @@ mod tests {
         assert!(compiles_path_in("option_env!(\"CARGO_BIN_EXE_synod\")"));
         assert!(!compiles_path_in("env::var(\"CARGO_MANIFEST_DIR\")"));
         assert!(!compiles_path_in("env!(\"CARGO_PKG_VERSION\")"));
+    }
+
+    #[test]
+    fn paused_clock_is_found_outside_of_virtual_time() {
+        let source = format!("#[tokio::test({} = true)]", CLOCK_PAUSES[0]);
+        assert_eq!(check_file("crates/a/tests/it/main.rs", &source).len(), 1);
+        assert_eq!(check_file(MAY_PAUSE_CLOCK[0], &source).len(), 0);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use protocol::NodeId;
 
 const CLIENT_SEED: u64 = 1;
 
-#[tokio::main(flavor = "current_thread", start_paused = true)]
+#[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let addrs: BTreeMap<NodeId, Addr> =

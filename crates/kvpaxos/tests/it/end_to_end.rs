@@ -29,7 +29,7 @@ async fn check_basic_operations(client: &mut Client) {
     client.put(b("kept"), b("for later")).await.expect("put");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn writes_are_visible_to_all_clients() {
     let cluster = in_memory().await;
     check_basic_operations(&mut cluster.kv_client(1)).await;
@@ -43,7 +43,7 @@ async fn writes_are_visible_to_all_clients() {
     assert_eq!(log.0, "2345");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn replicas_report_consistent_status_and_digest() {
     let cluster = in_memory().await;
     cluster.kv_client(1).put(b("k"), b("v")).await.expect("put");
@@ -124,7 +124,7 @@ async fn lagging_replica_installs_snapshot_over_network() {
     wait_for_catch_up(&cluster).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn timeout_at_busy_leader_names_cause() {
     let cluster = in_memory().await;
     let mut client = cluster.kv_client(1);

@@ -8,7 +8,7 @@ use table::MAX_PAGE_BYTES;
 
 use crate::{b, harness::in_memory};
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn get_many_returns_values_of_put_many() {
     let cluster = in_memory().await;
     let mut client = cluster.kv_client(1);
@@ -27,7 +27,7 @@ async fn get_many_returns_values_of_put_many() {
 }
 
 /// The largest valid calls must fit the frames between client, follower and leader.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn calls_succeed_at_size_limit_and_fail_above() {
     let cluster = in_memory().await;
     let mut clients: Vec<Client> = (1..=3).map(|seed| cluster.kv_client(seed)).collect();
@@ -61,7 +61,7 @@ async fn calls_succeed_at_size_limit_and_fail_above() {
     assert_eq!(client.put_many(two_pairs(MAX_VALUE)).await, Err(Error::TooLarge));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn scan_continues_after_leader_change() {
     let mut cluster = in_memory().await;
     let mut client = cluster.kv_client(1);

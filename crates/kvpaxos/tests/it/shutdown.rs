@@ -26,7 +26,7 @@ fn register() -> Bytes {
     sessions::Command::<Command>::Register { nonce: 0 }.to_bytes()
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn shutdown_fails_all_pending_requests() {
     let mut cluster = in_memory().await;
     cluster.kv_client(1).put(b("k"), b("v")).await.expect("put");

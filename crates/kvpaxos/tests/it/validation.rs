@@ -32,7 +32,7 @@ fn in_session(command: Command) -> Bytes {
     sessions::Command::Execute { client, seq, command }.to_bytes()
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn invalid_requests_are_rejected_before_logging() {
     let cluster = in_memory().await;
     cluster.kv_client(1).put(b("k"), b("v")).await.expect("put");

@@ -1,4 +1,4 @@
-//! Three replicas and their clients, on an in-memory network with a paused clock.
+//! Three replicas and their clients, on an in-memory network in virtual time.
 
 use std::{
     assert_matches,
@@ -93,7 +93,7 @@ impl LockService {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn waiting_logs_nothing_and_release_wakes_waiter() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
@@ -114,7 +114,7 @@ async fn waiting_logs_nothing_and_release_wakes_waiter() {
     assert_eq!(cluster.lockers("a").await, []);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn holders_and_waiters_survive_failover() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
@@ -130,7 +130,7 @@ async fn holders_and_waiters_survive_failover() {
     assert_eq!(granted.expect("a grant")[0].token, Some(Token(3)));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn quorum_loss_blocks_renewals_but_keeps_locks() {
     let cluster = LockService::start(Policy::Detect).await;
     let mut a = cluster.holder("a").await;
@@ -146,7 +146,7 @@ async fn quorum_loss_blocks_renewals_but_keeps_locks() {
     assert_eq!((a.loss(), a.token(&"a".into())), (None, Some(Token(1))));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
     let cluster = LockService::start(Policy::Detect).await;
     let b = cluster.holder("b").await;
@@ -165,7 +165,7 @@ async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
     assert_eq!(a.release("a".into(), None).await, Err(Refusal::UnknownLocker(a.locker()).into()));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn every_policy_resolves_deadlock_against_younger_session() {
     for policy in lockmgr::internals::POLICIES {
         let cluster = LockService::start(policy).await;
@@ -197,7 +197,7 @@ async fn every_policy_resolves_deadlock_against_younger_session() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn dropped_and_unanswered_requests_leak_no_locks() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
@@ -229,7 +229,7 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
     assert_eq!(cluster.lockers("b").await, [b.locker()]);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn failed_requests_are_cleaned_up_after_outage() {
     let cluster = LockService::start(Policy::Detect).await;
     let mut a = cluster.holder("a").await;
@@ -251,7 +251,7 @@ async fn failed_requests_are_cleaned_up_after_outage() {
     assert_eq!((a.loss(), b.token(&"b".into())), (None, Some(Token(2))));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_cancels_wait_prolonged_by_failover() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
@@ -266,7 +266,7 @@ async fn client_cancels_wait_prolonged_by_failover() {
     assert_eq!(cluster.lockers("a").await, [a.locker()]);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn dropped_release_completes_and_dropped_session_expires() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
@@ -281,7 +281,7 @@ async fn dropped_release_completes_and_dropped_session_expires() {
     assert_eq!(a.loss(), None);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn lease_counts_from_send_time_of_renewal() {
     let cluster = LockService::start(Policy::Detect).await;
     cluster.leader().await;
@@ -296,7 +296,7 @@ async fn lease_counts_from_send_time_of_renewal() {
     assert!(started.elapsed().abs_diff(LEASE / 3 + LEASE) < SECOND / 10, "{:?}", started.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
@@ -307,7 +307,7 @@ async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
     assert!(loss.is_err(), "{loss:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
@@ -326,7 +326,7 @@ async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
 }
 
 /// The holder's requests stop arriving while a slow reply may still be on its way.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
     for delay in [SECOND / 2, SECOND * 3 / 2, 3 * SECOND] {
         let cluster = LockService::start(Policy::Detect).await;
@@ -344,7 +344,7 @@ async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn waiting_session_learns_of_wound_immediately() {
     let cluster = LockService::start(Policy::WoundWait).await;
     let older = cluster.holder("a").await;
@@ -361,7 +361,7 @@ async fn waiting_session_learns_of_wound_immediately() {
     assert_eq!((younger.loss(), younger.token(&"b".into())), (None, Some(Token(4))));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn hundreds_of_waiters_share_one_connection() {
     let cluster = LockService::start(Policy::Detect).await;
     let connections = cluster.connect("all");
@@ -422,10 +422,7 @@ fn only_an_administrator_skips_tokens_and_none_uses_them_up() {
 /// Clients with short leases compete for one lock while replicas and clients are cut off.
 #[test]
 fn mutual_exclusion_holds_under_partitions() {
-    let expiries = simulator::seeds(4, |seed| {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).build().expect("a runtime").block_on(compete(seed))
-    });
+    let expiries = virtual_time::seeds(4, compete);
     simulator::assert_choice(
         simulator::has_few_seeds() || expiries.iter().sum::<u64>() > 0,
         "some holder expires",

@@ -135,7 +135,7 @@ impl Fixture {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn full_budget_refuses_requests_but_neither_urgent_commands_nor_consensus() {
     let group = Fixture::new().await;
     let urgent = Ask { is_urgent: true, ..Ask::default() };
@@ -153,7 +153,7 @@ async fn full_budget_refuses_requests_but_neither_urgent_commands_nor_consensus(
     assert_eq!(group.call(group.follower, Kind::Command, &asking(0)).await, Ok(0));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn dropped_reply_tells_the_client_whether_its_request_may_have_been_applied() {
     let group = Fixture::new().await;
     let Fixture { leader, follower, .. } = group;
@@ -172,7 +172,7 @@ async fn dropped_reply_tells_the_client_whether_its_request_may_have_been_applie
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn large_request_counts_while_the_replica_holds_it_for_a_client_that_has_gone() {
     let group = Fixture::new().await;
     group.faults.delay(
@@ -190,7 +190,7 @@ async fn large_request_counts_while_the_replica_holds_it_for_a_client_that_has_g
     assert!(group.fill(group.follower, Pool::Requests).is_some());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn refusals_of_large_messages_are_spread_out_but_arrive_before_the_timeout() {
     let group = &Fixture::new().await;
     let large_request = Ask { padding: vec![0; MIB].into(), ..Ask::default() };

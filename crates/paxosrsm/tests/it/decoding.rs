@@ -39,7 +39,7 @@ impl Service for Nothing {
     fn query(&self, _: Counted) {}
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn small_request_is_decoded_once_on_arrival_and_once_for_the_state_machine() {
     let builder = Server::builder(NodeId(1), "1=node:1".parse().unwrap()).in_memory();
     let server = builder.network(Arc::new(MemoryNetwork::new())).start(Nothing).await.unwrap();

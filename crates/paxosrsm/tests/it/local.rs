@@ -26,7 +26,7 @@ async fn submit_many(client: &Client<Tally>, count: u32) {
     join_all((0..count).map(|_| client.submit(0).map(Result::unwrap))).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn linearizable_read_outlasts_an_election_and_only_a_stale_one_needs_no_majority() {
     let mut servers = Group::new().start_all::<Tally>().await;
     let client = servers[&1].client();
@@ -43,7 +43,7 @@ async fn linearizable_read_outlasts_an_election_and_only_a_stale_one_needs_no_ma
     assert_eq!(local.query_stale(()).await, Err(ReadError::Stopped));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_that_has_not_joined_refuses_to_read() {
     for founder_or_joiner in [1, 4] {
         let server = Group::new().start::<Tally>(founder_or_joiner).await;
@@ -52,7 +52,7 @@ async fn node_that_has_not_joined_refuses_to_read() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn task_runs_on_each_leader_until_that_stops_leading() {
     let mut servers = Group::new().start_all::<Tally>().await;
     let client = servers[&1].client();
@@ -94,7 +94,7 @@ async fn task_runs_on_each_leader_until_that_stops_leading() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn subscriber_that_is_more_than_4096_commands_behind_is_told_so() {
     let mut servers = Group::new().start_all::<Tally>().await;
     let client = servers[&1].client();
@@ -112,7 +112,7 @@ async fn subscriber_that_is_more_than_4096_commands_behind_is_told_so() {
     assert_eq!(next(&mut in_time).await, Err(SubscriptionError::Stopped));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn subscriber_learns_of_a_snapshot_and_can_go_on_after_it() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -192,7 +192,7 @@ impl Service for Count {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_that_has_not_joined_answers_no_stale_query_of_a_client() {
     let mut group = Group::new();
     let _servers = group.start_all::<Count>().await;
@@ -206,7 +206,7 @@ async fn node_that_has_not_joined_answers_no_stale_query_of_a_client() {
     assert_eq!(client(&[3, 4]).query(()).await, Ok(1));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn subscriber_that_is_more_than_32_mib_behind_is_told_so() {
     let builder = Server::builder(NodeId(1), members([1])).network(Group::new().network);
     let server = builder.in_memory().start(Count::default()).await.unwrap();

@@ -20,7 +20,7 @@ async fn size(client: &Client<Tally>) -> (usize, usize) {
     (membership.voters.len(), membership.learners.len())
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
     let mut group = Group::new();
     let mut servers = BTreeMap::new();
@@ -50,7 +50,7 @@ async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
     assert_eq!(client.query(()).await, Ok(3));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn learner_reads_the_latest_write_and_can_become_a_voter() {
     let mut group = Group::new();
     let _servers = group.start_all::<Tally>().await;
@@ -64,7 +64,7 @@ async fn learner_reads_the_latest_write_and_can_become_a_voter() {
     assert_eq!(size(&client).await, (4, 0));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn removal_that_would_cost_the_majority_names_the_dead_node() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -78,7 +78,7 @@ async fn removal_that_would_cost_the_majority_names_the_dead_node() {
     assert_eq!(size(&client).await, (2, 0));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn survivor_recovers_once_the_others_are_down_and_grows_again() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -99,7 +99,7 @@ async fn survivor_recovers_once_the_others_are_down_and_grows_again() {
     assert_eq!((size(&client).await, new.local().query(()).await), ((2, 0), Ok(2)));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn tie_breaker_never_leads_after_crashes_and_shutdowns() {
     let mut group = Group::new();
     let config = |me, all: &[_]| MultiPaxos::new(me, all).can_lead(false);
@@ -122,7 +122,7 @@ async fn tie_breaker_never_leads_after_crashes_and_shutdowns() {
     assert!(error.contains("`can_lead`"), "{error}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn first_node_restarts_with_join_and_is_then_refused_with_an_empty_directory() {
     let mut group = Group::new();
     let network = group.network.clone();
@@ -144,7 +144,7 @@ async fn first_node_restarts_with_join_and_is_then_refused_with_an_empty_directo
     assert!(error.to_string().contains("must not vote"), "{error}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -169,7 +169,7 @@ async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands(
     assert!(error.contains("unless the group was recovered"), "{error}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_of_the_only_node_follows_its_own_replacement() {
     let mut group = Group::new();
     let mut servers = Vec::new();
@@ -185,7 +185,7 @@ async fn client_of_the_only_node_follows_its_own_replacement() {
     assert_eq!(client.submit(0).await, Ok(2));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn recovery_asks_the_given_members_that_its_directory_does_not_know() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -203,7 +203,7 @@ async fn recovery_asks_the_given_members_that_its_directory_does_not_know() {
     assert!(matches!(refused, Err(SurvivorError::MemberIsUp(NodeId(4 | 5)))));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn survivor_with_the_acknowledged_command_outranks_a_longer_log_of_an_old_leader() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -233,7 +233,7 @@ async fn survivor_with_the_acknowledged_command_outranks_a_longer_log_of_an_old_
     assert!(stale.applied > current.applied && current > stale, "{stale}; {current}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_with_another_origin_does_not_join() {
     let mut group = Group::new();
     let _servers = group.start_all::<Tally>().await;

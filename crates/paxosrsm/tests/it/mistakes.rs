@@ -72,7 +72,7 @@ fn assert_names<T>(result: Result<T, impl ToString>, cause: &str) {
     assert!(error.contains(cause), "{error}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn wrong_options_are_named() {
     let start = async |builder: Builder| builder.start(Tally::default()).await;
     let builder = |me| Server::builder(NodeId(me), members([1]));
@@ -84,7 +84,7 @@ async fn wrong_options_are_named() {
     assert_names(start(of_two.found_alone(true)).await, "lists only itself");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn command_that_is_sent_too_early_stops_old_replica_until_its_upgrade() {
     let mut group = Group::new();
     let servers = group.start_all::<Last<Old>>().await;
@@ -113,7 +113,7 @@ async fn command_that_is_sent_too_early_stops_old_replica_until_its_upgrade() {
     assert!(matches!(read, Err(SurvivorError::Undecodable(at)) if at.0 == Slot(index)));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn type_that_bincode_cannot_read_is_named() {
     let mut group = Group::new();
     let servers = group.start_all::<Last<Untagged, Untagged>>().await;
@@ -123,7 +123,7 @@ async fn type_that_bincode_cannot_read_is_named() {
     assert_eq!(servers[&1].client().submit(()).await, Err(Error::OutcomeUnknown));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn oversized_reply_is_not_asked_for_again() {
     let initial = Last { command: None::<()>, response: "x".repeat(net::limits::MAX_CLIENT_FRAME) };
     let builder = Server::builder(NodeId(1), members([1])).network(Arc::new(MemoryNetwork::new()));
@@ -203,13 +203,13 @@ async fn reported_index(draw: Draw, later_commands: u32) -> (u64, u64) {
     (index, reports[0].0)
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn random_response_is_reported_with_its_index() {
     let (index, reported) = reported_index(Draw::Response, 300).await;
     assert_eq!(reported, index);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn random_state_is_reported_at_the_next_checksum() {
     let (index, reported) = reported_index(Draw::State, 0).await;
     assert_eq!(reported, index);

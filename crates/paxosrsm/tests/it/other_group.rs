@@ -11,7 +11,7 @@ async fn start_other_group(group: &Group) -> Server<Tally> {
     builder.storage(Group::new().storage(3)).start(Tally::default()).await.unwrap()
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn clients_that_know_their_cluster_write_only_there() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -30,7 +30,7 @@ async fn clients_that_know_their_cluster_write_only_there() {
     assert_eq!(servers[&2].client().query(()).await, Ok(40));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_of_a_server_without_a_cluster_id_writes_nowhere() {
     let mut group = Group::new();
     let other = start_other_group(&group).await;

@@ -49,7 +49,7 @@ async fn open(
     server.await.expect("the node starts").into_node()
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_service_refuses_consensus_requests() {
     let network = Arc::new(MemoryNetwork::new());
     let node = open(network.clone(), Addr::any(), NodeStorage::in_memory(1)).await;
@@ -70,7 +70,7 @@ async fn client_service_refuses_consensus_requests() {
     assert_eq!(reply, Reply::Error(RequestError::Malformed));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let network = Arc::new(MemoryNetwork::new());
     let listener = network.listen(&Addr::any()).await.expect("an address");
@@ -132,7 +132,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
 }
 
 /// The node crashed after it had finished a snapshot, and before it removed the oldest one.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn start_frees_space_of_third_snapshot() {
     let storage = NodeStorage::in_memory(1);
     let store = Arc::clone(&storage.snapshots);

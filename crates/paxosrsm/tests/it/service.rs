@@ -96,7 +96,7 @@ pub(super) async fn leader<S: Service>(client: &Client<S>) -> ReplicaStatus {
         .unwrap()
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
     let mut group = Group::new();
     let servers = group.start_all::<Tally>().await;
@@ -124,7 +124,7 @@ async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
     assert_eq!(client.submit(0).await, Ok(1001));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn dropped_request_leaves_its_session_to_the_next() {
     let mut group = Group::new();
     let _servers = group.start_all::<Tally>().await;
@@ -135,7 +135,7 @@ async fn dropped_request_leaves_its_session_to_the_next() {
     assert_eq!(leader(&client).await.commands, u64::from(total) + 1, "one registration");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_that_was_given_one_founder_outlives_it() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -146,7 +146,7 @@ async fn client_that_was_given_one_founder_outlives_it() {
     assert_eq!(client.submit(0).await, Ok(2));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn shutdown_leaves_a_new_leader() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -158,7 +158,7 @@ async fn shutdown_leaves_a_new_leader() {
     assert_ne!(leader(&client).await.me, old);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_outlives_the_replacement_of_all_founders() {
     let mut group = Group::new();
     let mut servers = group.start_all::<Tally>().await;
@@ -175,7 +175,7 @@ async fn client_outlives_the_replacement_of_all_founders() {
     assert_eq!(servers[&4].client().query(()).await, Ok(3));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn failed_replacement_names_its_cause() {
     let mut group = Group::new();
     let _servers = group.start_all::<Tally>().await;
@@ -191,7 +191,7 @@ async fn failed_replacement_names_its_cause() {
     assert_eq!(leader(&client).await.consensus.membership.unwrap().number, 0);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn waiting_requests_end_within_the_timeout() {
     let client = Group::new().client::<Tally>();
     let start = Instant::now();

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 /// The time until a written snapshot is durable.
 const SYNC_LATENCY: Duration = Duration::from_secs(40);
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn snapshot_is_reported_only_when_durable() {
     let syncs = Arc::new(AtomicU64::new(0));
     let executor = {

@@ -121,7 +121,7 @@ fn framed(payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn garbage_closes_only_offending_connection() {
     let mut fixture = Fixture::new().await;
     for (service, limit) in [(SERVICE, MAX_CLIENT_FRAME), (PEER_SERVICE, MAX_PEER_FRAME)] {
@@ -155,7 +155,7 @@ async fn garbage_closes_only_offending_connection() {
     fixture.cluster.stop_all().await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn oversized_request_is_rejected_without_effect() {
     let mut fixture = Fixture::new().await;
     let config = PeersConfig {
@@ -203,7 +203,7 @@ async fn oversized_request_is_rejected_without_effect() {
 }
 
 /// Forwards that do not come from the primary of the view, or that no primary would send.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn forged_forward_is_rejected() {
     let mut fixture = Fixture::new().await;
     let view = fixture.cluster.view_status().await.view;

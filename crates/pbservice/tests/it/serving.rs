@@ -82,7 +82,7 @@ async fn serve_through_view_changes(network: Arc<dyn Network>) {
     cluster.stop_all().await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn serves_through_view_changes_in_memory() {
     serve_through_view_changes(Arc::new(MemoryNetwork::new())).await;
 }
@@ -92,7 +92,7 @@ async fn serves_through_view_changes_over_tcp() {
     serve_through_view_changes(Arc::new(TcpNetwork)).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn status_reports_role_and_contents() {
     let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
     cluster.pb_client(1).put(b("key"), b("value")).await.expect("put");
@@ -114,7 +114,7 @@ async fn status_reports_role_and_contents() {
 }
 
 /// The isolated primary keeps running, and later rejoins as the backup.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_quickly_abandons_isolated_primary() {
     let (mut cluster, mut client) = pair_with_value().await;
     cluster.faults.isolate("n1");
@@ -130,7 +130,7 @@ async fn client_quickly_abandons_isolated_primary() {
     cluster.stop_all().await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn pair_serves_without_view_service() {
     let (mut cluster, mut client) = pair_with_value().await;
     let before = cluster.view_status().await.view;
@@ -148,7 +148,7 @@ async fn pair_serves_without_view_service() {
 
 /// Only the link between the servers is cut. The backup is dropped from the view, reappointed
 /// periodically, and initialized once the link heals.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn partitioned_pair_keeps_serving_and_resyncs() {
     let (mut cluster, mut client) = pair_with_value().await;
 
@@ -181,7 +181,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
 }
 
 /// Covers a short and a long outage.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn interrupted_transfer_completes_later() {
     let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
     cluster.start(NodeId(1)).await;
@@ -224,7 +224,7 @@ async fn interrupted_transfer_completes_later() {
 }
 
 /// Three clients run while random servers crash and restart without state.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn history_is_linearizable_across_repeated_crashes() {
     let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
     for id in 1..=3 {
@@ -291,7 +291,7 @@ async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instan
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn pair_forms_and_fails_over_with_round_trips_above_300_ms() {
     let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
     let labels = [VIEW_LABEL, "n1", "n2", "c1"];

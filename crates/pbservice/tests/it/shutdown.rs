@@ -51,7 +51,7 @@ async fn assert_no_leaks(network: Arc<dyn Network>) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn shutdown_leaks_nothing_in_memory() {
     assert_no_leaks(Arc::new(MemoryNetwork::new())).await;
 }
@@ -63,7 +63,7 @@ async fn shutdown_leaks_nothing_over_tcp() {
 
 /// A second process with the same node id waits while the first one pings. Once the first is
 /// silent, the second joins, and the first shuts down when it reconnects.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn newer_incarnation_supersedes_silent_older_one() {
     let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
     cluster.start(NodeId(3)).await;
@@ -142,7 +142,7 @@ async fn invalid_config_fails_to_open() {
     assert_matches!(error, OpenError::Listen { .. });
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn new_server_does_not_serve_without_view_service() {
     let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
     cluster.kill(viewservice::SERVICE_NODE);

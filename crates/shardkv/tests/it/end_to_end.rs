@@ -103,14 +103,13 @@ async fn data_survives_restart_of_all_groups() {
 }
 
 async fn skip_minutes(minutes: u64) {
-    tokio::time::pause();
     tokio::time::advance(Duration::from_secs(60 * minutes)).await;
-    tokio::time::resume();
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn client_id_renewal_waits_out_shardmaster_outage() {
-    let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1]]).await;
+    let mut cluster =
+        TestCluster::sharded_on(Parts::default().without_threads(), Layer::Shardkv, &[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.shard_client(1);
     let current_id = async || client.open_request().await.expect("an id").id().client;
@@ -134,9 +133,10 @@ async fn client_id_renewal_waits_out_shardmaster_outage() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn active_client_renews_id_in_background() {
-    let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1]]).await;
+    let mut cluster =
+        TestCluster::sharded_on(Parts::default().without_threads(), Layer::Shardkv, &[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.shard_client(1);
     let current_id = async || client.open_request().await.expect("an id").id().client;

@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use layer_suites::{Layer, TestCluster};
+use layer_suites::{Layer, Parts, TestCluster};
 use shardkv::Client;
 use tokio::time::{Instant, sleep};
 
 /// Lets a client fetch a map and an id, then stops the shardmaster and returns the client.
 async fn cut_off_client() -> Client {
-    let mut cluster = TestCluster::sharded(Layer::Shardkv, &[]).await;
+    let mut cluster =
+        TestCluster::sharded_on(Parts::default().without_threads(), Layer::Shardkv, &[]).await;
     let mut client = cluster.shard_client(1);
     client.timeout = Duration::from_secs(60);
     client.open_request().await.expect("an id");
     cluster.stop_all().await;
-    tokio::time::pause();
     client
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn waiting_requests_share_a_failure() {
     let client = cut_off_client().await;
     let started = Instant::now();
@@ -26,7 +26,7 @@ async fn waiting_requests_share_a_failure() {
     assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn failed_renewal_does_not_make_id_younger() {
     let client = cut_off_client().await;
     sleep(Duration::from_secs(29 * 60)).await;
@@ -61,15 +61,15 @@ async fn request_that_times_out_refreshes_map() {
 }
 
 /// A caller may act on the failure at its deadline, so no pause between two attempts may outlast it.
-#[tokio::test]
+#[virtual_time::test]
 async fn request_ends_at_its_deadline_while_its_group_and_the_shardmaster_are_down() {
-    let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1]]).await;
+    let mut cluster =
+        TestCluster::sharded_on(Parts::default().without_threads(), Layer::Shardkv, &[&[1]]).await;
     cluster.join(1).await;
     let with_map = cluster.shard_client(1);
     with_map.put("key".into(), "value".into()).await.expect("the store works");
     let without_map = cluster.shard_client(2);
     cluster.stop_all().await;
-    tokio::time::pause();
 
     // Tokio's timers count whole milliseconds.
     let rounding = Duration::from_millis(2);

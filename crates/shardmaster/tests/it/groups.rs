@@ -56,7 +56,7 @@ impl Setup {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn groups_join_follow_each_configuration_and_leave() {
     let mut setup = Setup::start().await;
     assert_eq!(setup.server.next_map(Gid(1), ConfigNum(0)).await, Ok(NextMap::NotYet));
@@ -80,7 +80,7 @@ async fn groups_join_follow_each_configuration_and_leave() {
     assert_eq!(setup.follow(1, 3).await, [5]);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn group_behind_its_own_report_is_outdated() {
     let mut setup = Setup::start().await;
     let num = setup.join(1).await;
@@ -89,7 +89,7 @@ async fn group_behind_its_own_report_is_outdated() {
     assert_eq!(setup.server.next_map(Gid(1), ConfigNum(0)).await, Ok(NextMap::Outdated(num)));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn only_a_node_can_report() {
     let mut setup = Setup::start().await;
     let num = setup.join(1).await;
@@ -98,7 +98,7 @@ async fn only_a_node_can_report() {
     assert!(!setup.is_installed(num).await);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn without_reports_changes_go_on_and_configurations_and_addresses_are_kept() {
     let mut setup = Setup::start().await;
     let first = setup.join(1).await;
@@ -120,7 +120,7 @@ async fn without_reports_changes_go_on_and_configurations_and_addresses_are_kept
     setup.join(1).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn calls_without_identity_do_not_count_for_a_group_that_has_one() {
     let mut setup = Setup::start().await;
     let num = setup.operator.change(fixture::join(&[1])).await.unwrap();

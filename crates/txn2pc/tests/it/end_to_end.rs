@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use layer_suites::{Layer, TestCluster};
+use layer_suites::{Layer, Parts, TestCluster};
 use simulator::b;
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
@@ -14,7 +14,11 @@ use txn2pc::{
 /// Starts groups 1 and 2 on three shared nodes. Group 3 runs on three others and has not joined.
 /// The keys `x` and `k` are in different groups.
 pub async fn start_cluster() -> TestCluster {
-    let cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1, 2], &[3]]).await;
+    start_cluster_on(Parts::fast()).await
+}
+
+pub async fn start_cluster_on(parts: Parts) -> TestCluster {
+    let cluster = TestCluster::sharded_on(parts, Layer::Txn2pc, &[&[1, 2], &[3]]).await;
     cluster.join(1).await;
     cluster.join(2).await;
     let mut master = cluster.master();

@@ -56,7 +56,7 @@ async fn read_all(txn: &Txn, keys: Vec<Bytes>, read: Read) -> Result<Vec<ReadRes
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn contended_transactions_on_ten_thousand_keys_are_atomic() {
     for groups in [1, 2] {
         let cluster = start_groups(groups).await;
@@ -92,7 +92,7 @@ async fn contended_transactions_on_ten_thousand_keys_are_atomic() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn bulk_read_splits_large_replies_until_the_read_set_is_full() {
     let cluster = start_groups(1).await;
     let client = cluster.txn_client(1);
@@ -119,7 +119,7 @@ fn counting_clock() -> StartTimestamp {
 }
 
 /// With `width` keys in two groups, the commit has two phases.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
     const TURNS: usize = 30;
     for (width, millis) in [(0, 0), (0, 3), (8, 0), (8, 3)] {

@@ -5,7 +5,7 @@ use std::assert_matches;
 
 use futures_util::FutureExt;
 use layer_simulations::direct::{deliver, shards_of};
-use layer_suites::{Layer, TestCluster};
+use layer_suites::{Layer, Parts, TestCluster};
 use paxosrsm::StateMachine;
 use shardkv::{
     ClientId, Gid,
@@ -22,7 +22,7 @@ use txn2pc::{
 };
 
 use crate::{
-    end_to_end::start_cluster,
+    end_to_end::start_cluster_on,
     fixture::{Harness, expire, id, on_each_key},
 };
 
@@ -141,14 +141,13 @@ async fn transaction_is_found_at_group_that_has_left() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn status_is_unavailable_while_participants_are_away() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = start_cluster_on(Parts::default().without_threads()).await;
     let client = cluster.txn_client(1);
     let handles = ["9.1@0,1", "9.1"].map(|text| text.parse::<TxnHandle>().expect("a handle"));
     assert_eq!(client.status(&handles[0]).await, Ok(None));
     cluster.stop_all().await;
-    tokio::time::pause();
     for handle in &handles {
         for result in [client.status(handle).await, client.resolve(handle).await] {
             assert_matches!(result, Err(Error::StatusUnavailable { .. }));
@@ -173,12 +172,12 @@ async fn client_that_started_before_first_group_uses_final_sharding() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn new_client_waits_for_shardmaster_until_its_timeout() {
-    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[]).await;
+    let mut cluster =
+        TestCluster::sharded_on(Parts::default().without_threads(), Layer::Txn2pc, &[]).await;
     let client = cluster.txn_client(1);
     cluster.stop_all().await;
-    tokio::time::pause();
     let started = Instant::now();
     let result = client.get_many(vec![b("k")]).await;
     assert_matches!(result, Err(Error::Store(shardkv::Error::Unreachable(_))));

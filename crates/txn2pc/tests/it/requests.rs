@@ -3,7 +3,7 @@
 use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
-use layer_suites::{Layer, SHARDS, TestCluster};
+use layer_suites::{Layer, Parts, SHARDS, TestCluster};
 use shardkv::{Gid, SeqNum};
 use shardmaster::{Change, Scheme, limits::MAX_SHARDS};
 use simulator::b;
@@ -40,14 +40,14 @@ async fn update_applies_all_operations_or_none() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn update_that_reaches_no_replica_is_not_applied() {
-    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1]]).await;
+    let mut cluster =
+        TestCluster::sharded_on(Parts::default().without_threads(), Layer::Txn2pc, &[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.txn_client(1);
     client.shardkv().open_request().await.expect("a map and an id");
     cluster.stop_all().await;
-    tokio::time::pause();
     let result = client.update(b("k"), Vec::new(), vec![Op::Delete]).await;
     assert_matches!(result, Err(shardkv::Error::Unreachable(_)));
 }
@@ -214,14 +214,14 @@ async fn each_decision_of_a_batch_gets_the_status_from_its_owner() {
 }
 
 /// A coordinator closes its transaction when the decision is confirmed.
-#[tokio::test]
+#[virtual_time::test]
 async fn decision_is_not_confirmed_while_its_group_is_down() {
-    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1]]).await;
+    let mut cluster =
+        TestCluster::sharded_on(Parts::default().without_threads(), Layer::Txn2pc, &[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.txn_client(1);
     let request = abort_request(&client, ShardId(0)).await;
     cluster.stop_all().await;
-    tokio::time::pause();
     let reply = client.request(request).await;
     assert!(reply.is_err(), "{reply:?}");
 }

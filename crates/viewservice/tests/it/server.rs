@@ -216,7 +216,7 @@ async fn killed_service_recovers_view_and_incarnations() {
 }
 
 /// Ten power failures of increasing length.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn service_outage_causes_no_view_change() {
     let disk = SimDisk::new();
     let config = wal::Config { inline: true, ..wal::Config::small() };

@@ -138,12 +138,12 @@ async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn full_disks_refuse_puts_until_keys_are_deleted() {
     fill_and_recover([SMALL_DISK_BYTES; 3], UNLIMITED_BYTES).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn change_history_fills_neither_disk_nor_quota() {
     for (disk_bytes, quota) in [(SMALL_DISK_BYTES, UNLIMITED_BYTES), (UNLIMITED_BYTES, 100_000)] {
         let (_nodes, client) = start_datastore(&new_disks([disk_bytes; 3]), quota).await;
@@ -154,7 +154,7 @@ async fn change_history_fills_neither_disk_nor_quota() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn smallest_of_nearly_full_disks_limits_group_until_its_node_stops() {
     for small in 0..3 {
         let mut disk_bytes = [SMALL_DISK_BYTES + 50_000; 3];
@@ -168,7 +168,7 @@ async fn smallest_of_nearly_full_disks_limits_group_until_its_node_stops() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn majority_on_large_disks_accepts_all_puts() {
     for small in 0..3 {
         let mut disk_bytes = [UNLIMITED_BYTES; 3];
@@ -190,7 +190,7 @@ async fn majority_on_large_disks_accepts_all_puts() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn full_node_keeps_its_reserve_if_majority_needs_it() {
     let disks = new_disks([UNLIMITED_BYTES, SMALL_DISK_BYTES, UNLIMITED_BYTES]);
     let (mut nodes, mut client) = start(&disks, UNLIMITED_BYTES).await;
@@ -201,7 +201,7 @@ async fn full_node_keeps_its_reserve_if_majority_needs_it() {
     assert_eq!(client.delete(key(0)).await, Ok(true));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn quota_refuses_puts_until_keys_are_deleted() {
     fill_and_recover([UNLIMITED_BYTES; 3], 120_000).await;
 }
@@ -275,7 +275,7 @@ async fn start_groups(network: &Arc<dyn Network>, dirs: &[Subdirectory]) -> shar
     shardkv::server::open(builder, addrs(&[MASTER])).await.unwrap()
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn logs_that_fill_one_disk_each_keep_their_reserve() {
     let disk = SimDisk::new();
     disk.set_quota(Some(2 * SMALL_DISK_BYTES));

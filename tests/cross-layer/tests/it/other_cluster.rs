@@ -19,7 +19,7 @@ async fn check(cluster: &TestCluster, addr: &Addr, succeeds: impl AsyncFn(Identi
     assert!(succeeds(Identity::client_of(own)).await);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn lock_client_uses_only_its_cluster() {
     let service = Service::Locks(Policy::default());
     let cluster = TestCluster::group(Parts::default().in_memory(), service).await;
@@ -32,7 +32,7 @@ async fn lock_client_uses_only_its_cluster() {
     check(&cluster, &cluster.addrs()[&NodeId(1)], opens_session).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn sharded_client_uses_only_its_cluster() {
     let cluster =
         TestCluster::sharded_on(Parts::default().in_memory(), Layer::Shardkv, &[&[1]]).await;
@@ -46,7 +46,7 @@ async fn sharded_client_uses_only_its_cluster() {
     check(&cluster, &cluster.addrs()[&NodeId(1)], writes).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn primary_backup_and_view_clients_use_only_their_cluster() {
     let cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
     let writes = async |identity| {

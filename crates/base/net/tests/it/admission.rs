@@ -49,7 +49,7 @@ impl Fixture {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn idle_clients_displace_neither_nodes_nor_active_clients() {
     let fixture = Fixture::new(4).await;
     let node = fixture.node();
@@ -66,7 +66,7 @@ async fn idle_clients_displace_neither_nodes_nor_active_clients() {
     assert_eq!(counts, [22, 5, 17]);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn newcomer_is_served_although_every_place_is_taken() {
     let fixture = Fixture::new(4).await;
     let clients = [(); 4].map(|()| fixture.client());
@@ -83,7 +83,7 @@ async fn newcomer_is_served_although_every_place_is_taken() {
     assert_eq!(fixture.server.count("evicted"), 10 + 2);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn long_idle_client_is_closed_and_reconnects_without_an_error() {
     let fixture = Fixture::new(MAX_CONNECTIONS).await;
     let node = fixture.node();
@@ -100,7 +100,7 @@ async fn long_idle_client_is_closed_and_reconnects_without_an_error() {
     assert_eq!((fixture.server.count("idle"), fixture.server.count("accepted")), (1, 4));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn unfinished_frames_share_one_budget() {
     let fixture = Fixture::new(MAX_CONNECTIONS).await;
     // More than the network buffers, so a write completes only if the server reads it.

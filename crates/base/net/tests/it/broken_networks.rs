@@ -172,8 +172,8 @@ impl AsyncWrite for BrokenStream {
     }
 }
 
-/// Uses a paused clock, so that the suite's timeouts take no real time.
-#[tokio::test(start_paused = true)]
+/// Runs in virtual time, so that the suite's timeouts take no real time.
+#[virtual_time::test]
 async fn conformance_suite_detects_each_defect() {
     // Each defect, with a part of the panic message of the check that must detect it.
     let defects = [

@@ -96,7 +96,7 @@ fn only_an_urgent_message_gets_past_a_full_pool() {
     assert!(unlimited.try_charge(Pool::Requests, 1, || false).is_none());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn caller_that_reads_nothing_is_closed_once_its_memory_is_needed() {
     let fixture = Fixture::new().await;
     let _paused = fixture.ask(1, MIB).await;
@@ -108,7 +108,7 @@ async fn caller_that_reads_nothing_is_closed_once_its_memory_is_needed() {
     assert!(fixture.has_room_for_reply());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn slow_reader_gets_its_reply_although_others_are_refused() {
     let fixture = Fixture::new().await;
     let mut slow = fixture.ask(1, MIB).await;
@@ -123,7 +123,7 @@ async fn slow_reader_gets_its_reply_although_others_are_refused() {
     assert!(fixture.has_room_for_reply(), "an idle connection holds nothing");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn requests_are_not_read_while_replies_pile_up() {
     let fixture = Fixture::new().await;
     let _paused = fixture.ask(1000, 64 << 10).await;
@@ -132,7 +132,7 @@ async fn requests_are_not_read_while_replies_pile_up() {
     assert!((MAX_UNWRITTEN_REPLIES..MAX_UNWRITTEN_REPLIES + 8).contains(&handled), "{handled}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn pool_for_frames_follows_the_size_of_the_budget() {
     let fixture = Fixture::new().await;
     let mut senders = Vec::new();
@@ -147,7 +147,7 @@ async fn pool_for_frames_follows_the_size_of_the_budget() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn sender_that_pauses_inside_a_frame_is_closed_once_another_frame_waits() {
     let fixture = Fixture::new().await;
     let data = vec![0; MIB / 2];

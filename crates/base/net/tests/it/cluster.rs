@@ -41,7 +41,7 @@ async fn refusal(network: &dyn Network, hello: Hello) -> Option<ConnectionRefusa
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn without_a_cluster_id_only_a_founder_admits_and_only_peers() {
     let peer = Identity::fixed(OTHER, SERVER);
     for (node, is_founder) in [(Identity::founder(ME), true), (Identity::server(None, ME), false)] {
@@ -64,7 +64,7 @@ async fn without_a_cluster_id_only_a_founder_admits_and_only_peers() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn without_a_cluster_id_only_a_founder_calls_and_it_takes_no_id() {
     let network = Arc::new(MemoryNetwork::new());
     let _server = serve(&*network, &Identity::fixed(OTHER, SERVER)).await;
@@ -75,7 +75,7 @@ async fn without_a_cluster_id_only_a_founder_calls_and_it_takes_no_id() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_says_why_it_waits_until_the_nodes_of_its_parent_agree() {
     let network = MemoryNetwork::new();
     let node = Identity::server(None, ME);
@@ -91,7 +91,7 @@ async fn node_says_why_it_waits_until_the_nodes_of_its_parent_agree() {
 }
 
 /// Connecting takes two round trips of 3 s each.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn cluster_id_is_learned_although_connecting_takes_seconds() {
     let faults = net::FaultInjector::new();
     let network = faults.wrap(Arc::new(MemoryNetwork::new()), "all");
@@ -102,7 +102,7 @@ async fn cluster_id_is_learned_although_connecting_takes_seconds() {
     assert_eq!(timeout(LONG, learn_cluster(&network, &node, &parent)).await, Ok(OWN));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn node_stops_only_if_most_peers_or_parents_are_foreign_and_none_is_its_own() {
     let network = MemoryNetwork::new();
     let mut servers = Vec::new();
@@ -124,7 +124,7 @@ async fn node_stops_only_if_most_peers_or_parents_are_foreign_and_none_is_its_ow
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn handshake_fits_any_number_of_members_with_the_longest_addresses() {
     let network = MemoryNetwork::new();
     let node = Identity::fixed(ClusterId(u64::MAX), ME);

@@ -68,7 +68,7 @@ async fn past_deadline_fires_after_inbox_is_drained() {
     assert_eq!(node.log.records(), [100], "one record for all of them");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn timer_fires_only_for_current_deadline() {
     let node = single_node().await;
     let start = Instant::now();
@@ -87,7 +87,7 @@ async fn timer_fires_only_for_current_deadline() {
 }
 
 /// The process is paused after the driver has read its clock, and then a request arrives.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn request_is_handled_at_a_time_after_its_arrival() {
     const PAUSE: Duration = Duration::from_millis(600);
     const ALARM: Duration = Duration::from_millis(100);
@@ -103,7 +103,7 @@ async fn request_is_handled_at_a_time_after_its_arrival() {
     assert!(start.elapsed() >= PAUSE + ALARM, "{:?}", start.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn disk_stall_and_recovery_are_reported() {
     let node = single_node().await;
     node.handle.send(Request::Save(1)).await;
@@ -120,7 +120,7 @@ async fn disk_stall_and_recovery_are_reported() {
     wait_until("the disk is fast", || node.outputs()[3..] == ["fast"]).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn disk_that_finishes_late_syncs_does_not_count_as_hung() {
     let node = single_node().await;
     node.handle.send(Request::Save(0)).await;
@@ -152,7 +152,7 @@ async fn log_failure_stops_node() {
     node.running.wait().await.expect("the accept loop ends without a shutdown");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn busy_disk_stays_stalled_while_syncs_are_slow() {
     let node = single_node().await;
     // Syncs are first faster than the 500 ms stall timeout, then slower, then faster again.
@@ -215,7 +215,7 @@ async fn core_reads_durable_value_from_peer() {
     assert_eq!(n2.running.count("accepted"), 1, "only the control connection is opened");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn call_to_stopped_or_partitioned_peer_fails() {
     let faults = FaultInjector::new();
     let memory = Arc::new(MemoryNetwork::new());

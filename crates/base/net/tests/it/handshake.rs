@@ -166,7 +166,7 @@ async fn invalid_handshake_gets_no_reply() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn incomplete_handshake_times_out() {
     let network = MemoryNetwork::new();
     let server = start_server(&network).await;

@@ -14,7 +14,7 @@ async fn time_to_give_up(peers: &EchoClient, limit: Duration) -> Duration {
     start.elapsed()
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn attempt_waits_up_to_its_limits_while_the_server_is_healthy() {
     let Connected { faults: _faults, server: _server, peers } =
         connected(MemoryNetwork::new()).await;
@@ -24,7 +24,7 @@ async fn attempt_waits_up_to_its_limits_while_the_server_is_healthy() {
     assert!(longest.abs_diff(MAX_ATTEMPT_TIMEOUT) < Duration::from_secs(1), "{longest:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn attempt_gives_up_on_an_unhealthy_or_silent_server_within_its_timeout() {
     let Connected { faults, server: _server, peers } = connected(MemoryNetwork::new()).await;
     let peers = peers.with_keepalive(|| Request::WhoAmI, |_| false);
@@ -39,7 +39,7 @@ async fn attempt_gives_up_on_an_unhealthy_or_silent_server_within_its_timeout() 
 }
 
 /// A caller whose thread is busy sends its ping late. That delay says nothing about the server.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn attempt_waits_for_the_answer_to_a_late_ping() {
     let Connected { faults: _faults, server: _server, peers } =
         connected(MemoryNetwork::new()).await;
@@ -53,7 +53,7 @@ async fn attempt_waits_for_the_answer_to_a_late_ping() {
     assert_eq!(attempt.await.as_secs(), 5);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn timeout_counts_from_the_answer_to_the_ping_of_another_attempt() {
     let Connected { faults, server: _server, peers } = connected(MemoryNetwork::new()).await;
     let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);
@@ -73,7 +73,7 @@ async fn timeout_counts_from_the_answer_to_the_ping_of_another_attempt() {
     assert_eq!(time.as_millis(), 10 + 200);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn impatient_callers_do_not_close_the_connection_to_a_slow_server() {
     let Connected { faults: _faults, server: _server, peers } =
         connected(MemoryNetwork::new()).await;

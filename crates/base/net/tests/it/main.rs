@@ -13,6 +13,7 @@ mod echo_service;
 mod golden;
 mod handshake;
 mod keepalive;
+mod lagging_clock;
 mod malformed_input;
 mod names;
 mod networks;

@@ -136,7 +136,7 @@ async fn forged_length_inside_message_is_rejected() {
     fixture.assert_rejected(&forged, "malformed").await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn extreme_request_deadlines_are_clamped() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     for (secs, nanos) in [(0u64, 0u32), (u64::MAX, 999_999_999), (i64::MAX as u64, 0), (1 << 33, 0)]
@@ -156,7 +156,7 @@ async fn extreme_request_deadlines_are_clamped() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn slowly_sent_frame_times_out() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     let frame = framed(&vec![0; 1 << 20]);
@@ -177,7 +177,7 @@ async fn slowly_sent_frame_times_out() {
     echo_service::echo_eventually(&fixture.healthy_client).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn frame_may_take_as_long_as_its_client_waits() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     let mut stream = fixture.connect().await;
@@ -190,7 +190,7 @@ async fn frame_may_take_as_long_as_its_client_waits() {
     stream.read_u32().await.expect("the start of a reply");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn idle_time_does_not_count_toward_frame_timeout() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     let mut stream = fixture.connect().await;

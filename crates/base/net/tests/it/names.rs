@@ -60,7 +60,7 @@ impl World {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn name_works_although_its_first_address_does_not() {
     let world = World::new().await;
     // The connections to a process that hangs are accepted, and nothing is ever read from them.
@@ -75,7 +75,7 @@ async fn name_works_although_its_first_address_does_not() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn refusal_of_a_node_is_reported_although_another_address_is_silent() {
     let world = World::new().await;
     world.set_addrs(&["silent:1", "live:1", "closed:1"]);
@@ -85,7 +85,7 @@ async fn refusal_of_a_node_is_reported_although_another_address_is_silent() {
     assert_eq!(start.elapsed(), NEXT_ADDRESS_DELAY + CONNECT_TIMEOUT);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn previous_answer_is_used_while_the_name_server_fails_or_is_slow() {
     for server in [FAILING, SLOW, NameServer { is_failing: true, ..SLOW }] {
         let world = World::new().await;
@@ -101,7 +101,7 @@ async fn previous_answer_is_used_while_the_name_server_fails_or_is_slow() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn fresh_answer_wins_even_if_it_comes_late() {
     let world = World::new().await;
     let _other = world.start_other_node().await;
@@ -117,7 +117,7 @@ async fn fresh_answer_wins_even_if_it_comes_late() {
     assert_eq!(world.reach(INFO_SERVICE).await.unwrap(), SERVER);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn name_that_no_longer_exists_is_forgotten() {
     let world = World::new().await;
     world.reach(INFO_SERVICE).await.unwrap();
@@ -132,7 +132,7 @@ async fn name_that_no_longer_exists_is_forgotten() {
     assert_eq!(error.kind(), io::ErrorKind::Other);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn caller_that_requires_a_fresh_answer_gets_no_previous_one() {
     let world = World::new().await;
     world.reach(INFO_SERVICE).await.unwrap();
@@ -146,7 +146,7 @@ async fn caller_that_requires_a_fresh_answer_gets_no_previous_one() {
     assert_eq!(addrs, ["other:1".into()]);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn name_that_was_used_longest_ago_is_forgotten_at_the_limit() {
     let world = World::new().await;
     let resolve = async |number: usize| {
@@ -163,7 +163,7 @@ async fn name_that_was_used_longest_ago_is_forgotten_at_the_limit() {
     assert_matches!(resolve(1).await, Err(_));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn calls_use_the_connection_that_has_found_the_node() {
     let world = World::new().await;
     let _other = world.start_other_node().await;

@@ -28,7 +28,7 @@ async fn unix_stream_is_a_connection() {
     assert_eq!((far.read_u8().await.unwrap(), connection.role()), (7, net::Role::Node));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn listening_waits_half_a_second_for_an_address_in_use() {
     let network = MemoryNetwork::new();
     let addr = "n1".into();
@@ -54,7 +54,7 @@ async fn faulty_network_without_faults_conforms() {
     conformance::network(Arc::new(FaultInjector::new().wrap(Arc::new(TcpNetwork), "n1"))).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn faulty_network_with_delay_conforms() {
     let faults = FaultInjector::new();
     faults.delay("n1", "n1", Duration::from_millis(3));
@@ -79,7 +79,7 @@ async fn service_replies_over_every_network() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn delay_applies_in_both_directions() {
     let Connected { faults, server: _server, peers } =
         echo_service::connected(MemoryNetwork::new()).await;

@@ -28,7 +28,7 @@ async fn client_reconnects_to_restarted_server() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn calls_fail_fast_while_reconnects_back_off() {
     let network = Arc::new(MemoryNetwork::new());
     let listener = network.listen(&Addr::any()).await.unwrap();
@@ -58,7 +58,7 @@ async fn calls_fail_fast_while_reconnects_back_off() {
     assert!(restarted_at.elapsed() <= Duration::from_secs(2), "{:?}", restarted_at.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn short_lived_connections_cause_backoff() {
     let network = Arc::new(MemoryNetwork::new());
     let mut listener = network.listen(&Addr::any()).await.unwrap();
@@ -89,7 +89,7 @@ async fn short_lived_connections_cause_backoff() {
     assert!(start.elapsed() >= Duration::from_millis(10 + 20 + 40 + 80), "{:?}", start.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn partition_causes_timeouts_then_fast_failures_until_healed() {
     let Connected { faults, server, peers } = echo_service::connected(MemoryNetwork::new()).await;
 
@@ -118,7 +118,7 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
     server.wait_for_count("open", 1).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn brief_one_way_partition_loses_nothing() {
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
         let Connected { faults, server, peers } =
@@ -150,7 +150,7 @@ async fn connection_reset_fails_call_immediately() {
 
 /// If the peer stops reading, tarpc may never send a request. The call must still time out, and the
 /// connection must be replaced.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn unsent_request_still_times_out() {
     let Connected { faults, server, peers } = echo_service::connected(MemoryNetwork::new()).await;
     faults.cut("n2", "n1");
@@ -184,7 +184,7 @@ async fn calls_follow_address_change() {
 }
 
 /// A follower forwards a large command over a slow link, then small ones with short timeouts.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn calls_that_time_out_behind_a_long_call_do_not_end_it() {
     let Connected { faults, server: _server, peers } =
         echo_service::connected(MemoryNetwork::new()).await;
@@ -196,7 +196,7 @@ async fn calls_that_time_out_behind_a_long_call_do_not_end_it() {
     assert!(short.iter().all(|result| matches!(result, Err(CallError::TimedOut))), "{short:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn only_earlier_unfinished_long_calls_keep_a_silent_connection_open() {
     let Connected { faults, server: _server, peers } =
         echo_service::connected(MemoryNetwork::new()).await;
@@ -213,7 +213,7 @@ async fn only_earlier_unfinished_long_calls_keep_a_silent_connection_open() {
 }
 
 /// Each operation ends after one second, while one attempt may take five.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_with_short_timeout_closes_a_connection_that_stays_silent() {
     let Connected { faults, server: _server, peers } =
         echo_service::connected(MemoryNetwork::new()).await;
@@ -236,7 +236,7 @@ async fn client_with_short_timeout_closes_a_connection_that_stays_silent() {
 }
 
 /// Connecting takes two round trips of 1.6 s each.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn client_reconnects_although_every_attempt_is_overdue() {
     let Connected { faults, server, peers } = echo_service::connected(MemoryNetwork::new()).await;
     faults.delay("n1", "n2", Duration::from_millis(800));
@@ -247,7 +247,7 @@ async fn client_reconnects_although_every_attempt_is_overdue() {
     assert_eq!((&peers.status()[&SERVER], server.count("open")), (&PeerStatus::Up, 1));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn overdue_attempt_does_not_delay_the_next_one() {
     let Connected { faults, server: _server, peers } =
         echo_service::connected(MemoryNetwork::new()).await;
@@ -262,7 +262,7 @@ async fn overdue_attempt_does_not_delay_the_next_one() {
     assert!(healed_at.elapsed() <= Duration::from_secs(2), "{:?}", healed_at.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn connection_that_has_carried_a_reply_is_reopened_without_backoff() {
     let network = Arc::new(MemoryNetwork::new());
     let mut server = echo_service::serve(&*network).await;
@@ -277,7 +277,7 @@ async fn connection_that_has_carried_a_reply_is_reopened_without_backoff() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn call_from_a_restarted_node_ends_the_backoff_to_it() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let own = Identity::fixed(protocol::ClusterId(CLUSTER), CLIENT);
@@ -315,16 +315,4 @@ async fn call_from_a_restarted_node_ends_the_backoff_to_it() {
 
     connect(&other, CLIENT, &own_server.addr).call(CLIENT, Request::WhoAmI).await.unwrap();
     peers.call(SERVER, Request::WhoAmI).await.expect("the backoff has ended");
-}
-
-/// On a busy machine, a paused clock falls behind the system's.
-#[tokio::test(start_paused = true)]
-async fn call_does_not_time_out_at_once_on_a_clock_that_lags() {
-    let Connected { faults: _faults, server: _server, peers } =
-        echo_service::connected(MemoryNetwork::new()).await;
-    let sent_at = Instant::now();
-    let timeout = Duration::from_millis(200);
-    std::thread::sleep((sent_at + timeout).into_std().duration_since(std::time::Instant::now()));
-    assert_matches!(echo_service::call(&peers, Request::Hang).await, Err(CallError::TimedOut));
-    assert!(sent_at.elapsed() >= timeout / 10, "it has ended after {:?}", sent_at.elapsed());
 }

@@ -121,7 +121,7 @@ fn shutdown_closes_all_server_sockets() {
     simulator::in_own_process(test);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn shutdown_waits_a_limited_time_for_the_handover_and_stop_does_not_wait() {
     for (is_orderly, expected) in [(true, net::limits::HANDOVER_TIMEOUT), (false, Duration::ZERO)] {
         let mut server = echo_service::serve(&net::MemoryNetwork::new()).await;

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures_util::FutureExt;
 use net::{
     Addr, CallError, ConnectionLimits, Denied, Identity, MemoryNetwork, Network, Role, RpcService,
     Server, TcpNetwork, Tls, conformance, fetch_info,
@@ -104,12 +105,12 @@ async fn tls_conforms_over_tcp_and_memory() {
         .await;
 }
 
-#[tokio::test(start_paused = true)]
+/// This test runs in real time, because no seed decides the keys of TLS.
+#[tokio::test]
 async fn silent_handshakes_are_bounded_and_delay_nobody() {
     let memory = MemoryNetwork::new();
     let tls = over(memory.clone(), &Authority::new("ours").issue(Role::Node), Role::Node);
     let server = echo_service::serve(&*tls).await;
-    let started = tokio::time::Instant::now();
     let mut silent = Vec::new();
     for _ in 0..2 * MAX_HANDSHAKES {
         let mut stream = memory.connect(&server.addr).await.unwrap();
@@ -118,7 +119,8 @@ async fn silent_handshakes_are_bounded_and_delay_nobody() {
         silent.push(stream);
     }
     echo_service::echo(&echo_service::peers(tls, &server.addr), "meanwhile").await;
-    assert!(started.elapsed() < HANDSHAKE_TIMEOUT / 2);
+    let newest = silent.last_mut().unwrap();
+    assert!(newest.read(&mut [0]).now_or_never().is_none(), "the caller has waited for a timeout");
     assert!(server.count("open") <= MAX_HANDSHAKES as u64 + 1);
     for mut stream in silent {
         let closed = tokio::time::timeout(2 * HANDSHAKE_TIMEOUT, stream.read(&mut [0])).await;

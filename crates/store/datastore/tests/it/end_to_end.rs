@@ -21,6 +21,7 @@ use paxosrsm::{
     Codec, NodeAddrs, Server, StateMachine,
     client::{Connections, RetryingClient},
     message::Request,
+    wal::{NodeStorage, storage::SnapshotExecutor},
 };
 use protocol::{Gid, NodeId};
 use shardkv::ShardId;
@@ -258,7 +259,7 @@ async fn watcher_that_falls_behind_is_told_so() {
 }
 
 /// The replicas are opened here, because the handle of a sharded node takes no report of its space.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn full_leader_keeps_the_history_until_the_others_could_report_their_space() {
     let mut store = Harness::new(1, &[1]).group(1).clone();
     store.apply(Command::StartWatch(vec![ShardId(0)]));
@@ -269,7 +270,9 @@ async fn full_leader_keeps_the_history_until_the_others_could_report_their_space
     let mut servers = BTreeMap::new();
     for me in ids {
         let builder = Server::builder(me, NodeAddrs(addrs.clone())).network(network.clone());
-        let opened = paxosrsm::server::open(builder.in_memory(), |_| store.clone()).await;
+        let snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
+        let storage = NodeStorage { snapshot_executor, ..NodeStorage::in_memory(me.0.into()) };
+        let opened = paxosrsm::server::open(builder.storage(storage), |_| store.clone()).await;
         let (node, replicas) = opened.expect("a server");
         servers.insert(me, node.with_handle(replicas[0].handle.clone()));
     }

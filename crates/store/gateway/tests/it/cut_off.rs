@@ -135,7 +135,7 @@ impl Lines {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn connections_outlast_silence_and_short_cuts() {
     let site = Site::start().await;
     let mut redis = site.redis().await;
@@ -150,7 +150,7 @@ async fn connections_outlast_silence_and_short_cuts() {
     assert_eq!(redis.call("SET k w").await.unwrap(), "+OK");
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn idle_connections_are_closed_and_new_ones_refused_until_the_cut_ends() {
     let site = Site::start().await;
     let mut idle = site.redis().await;
@@ -177,7 +177,7 @@ async fn idle_connections_are_closed_and_new_ones_refused_until_the_cut_ends() {
     assert!(!site.is_http_closed_after_reply().await);
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn no_unanswered_command_of_a_pipeline_is_applied() {
     const COMMANDS: usize = 500;
     let site = Site::start().await;
@@ -201,7 +201,7 @@ async fn no_unanswered_command_of_a_pipeline_is_applied() {
 }
 
 /// A library that sent the rest of the block again would run it outside a transaction.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn block_that_has_arrived_is_answered_up_to_its_end_although_the_client_reads_late() {
     let site = Site::start().await;
     let mut redis = site.redis().await;

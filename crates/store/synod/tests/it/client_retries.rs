@@ -1,4 +1,4 @@
-//! The retry loops of all five clients against real servers, in memory and with a paused clock.
+//! The retry loops of all five clients against real servers, in memory and in virtual time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -154,7 +154,7 @@ fn large_value() -> Bytes {
 ///
 /// Clients begin at random replicas and need different numbers of round trips, so the timeouts lie close
 /// together. Otherwise all of them could miss the one round trip in which the outcome is unknown.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn not_applied_is_true_whenever_the_time_ends() {
     let latency = SECOND / 50;
     for kind in [Kind::Kv, Kind::Pb, Kind::Shard, Kind::Txn, Kind::Lock] {
@@ -195,7 +195,7 @@ async fn not_applied_is_true_whenever_the_time_ends() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn large_values_cross_a_slow_link() {
     for kind in [Kind::Kv, Kind::Pb, Kind::Shard, Kind::Txn] {
         let store = Store::start(kind).await;
@@ -210,7 +210,7 @@ async fn large_values_cross_a_slow_link() {
 }
 
 /// The small requests time out behind the large one, on the connection that they share with it.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn small_requests_do_not_end_a_large_one() {
     let store = Store::start(Kind::Pb).await;
     store.faults.throttle("client", SERVERS, SLOW_LINK);
@@ -230,7 +230,7 @@ async fn small_requests_do_not_end_a_large_one() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn write_that_a_follower_cannot_forward_is_not_applied() {
     let mut store = Store::start(Kind::Kv).await;
     let mut client = store.client("client", SECOND).await;

@@ -346,7 +346,7 @@ fn unexpected_node_exit_fails_run_and_keeps_logs() {
     assert!(Path::new(dir).join("node-1.log").exists());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn waiting_for_dead_cluster_times_out() {
     let nodes = Processes::new(Path::new("unused"), REPLICAS).expect("ports");
     let process_cluster::Connections::Kv(group) = cluster::connect(&nodes, SEED) else {

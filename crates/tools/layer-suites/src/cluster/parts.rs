@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 use futures_util::future::BoxFuture;
 use net::{Addr, MemoryNetwork, Network, RunningNode};
 use protocol::{Gid, Lsn, NodeId};
-use wal::{Disk, MemoryLog, NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
+use wal::{
+    Disk, MemoryLog, NodeStorage, OpenError, RealDisk, directory::DiskIdentity,
+    storage::SnapshotExecutor,
+};
 
 use super::Server;
 
@@ -136,12 +139,26 @@ impl Parts {
         self.disk(RealDisk::open)
     }
 
-    /// Keeps the data in memory, without threads, so that a test can pause the clock. A replica
-    /// cannot restart.
+    /// Uses Synod's log on simulated disks, but without threads, for a test in virtual time.
+    #[must_use]
+    pub fn without_threads(self) -> Self {
+        self.log_config(wal::Config { inline: true, ..wal::Config::small() }).snapshots_in_tasks()
+    }
+
+    /// Keeps the data in memory, without threads, for a test in virtual time. A replica cannot restart.
     #[must_use]
     pub fn in_memory(self) -> Self {
-        self.storage(|_, node, group| {
+        let open = |_, node: NodeId, group| {
             Ok(NodeStorage { group, ..NodeStorage::in_memory(node.0.into()) })
+        };
+        self.storage(open).snapshots_in_tasks()
+    }
+
+    fn snapshots_in_tasks(self) -> Self {
+        let open = Arc::clone(&self.open_storage);
+        self.storage(move |disk, node, group| {
+            let snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
+            Ok(NodeStorage { snapshot_executor, ..open(disk, node, group)? })
         })
     }
 
