@@ -56,8 +56,15 @@ impl Service for Slow {
     }
 }
 
-/// Keeps 128 requests in flight for a minute. Each must cost `calls` calls, and the leader must stay.
-async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Slow>) -> u32) {
+/// What a minute of load has done.
+struct Load {
+    requests: u64,
+    /// The calls of `apply` and `query` on all replicas.
+    calls: u64,
+}
+
+/// Keeps 128 requests in flight for a minute. The leader must stay, and be busy with them most of the time.
+async fn run_load(clients: usize, request: impl AsyncFn(&Client<Slow>) -> u32) -> Load {
     let mut group = Group::new();
     let _servers = group.start_all::<Slow>().await;
     let clients: Vec<_> = (0..clients).map(|_| group.client::<Slow>()).collect();
@@ -87,25 +94,39 @@ async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Sl
     .await;
 
     assert_eq!(end.term, term, "there was an election");
-    assert_eq!(CALLS.get(), requests.get() * calls, "a request was executed again");
     assert!(rate >= 70, "{rate} requests a second");
+    Load { requests: requests.get(), calls: CALLS.get() }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn slow_commands_keep_the_leader_and_run_once() {
-    for command in [Increment::InSession, Increment::Idempotent] {
-        check_load(2, 3, async |client| client.submit(command).await.unwrap()).await;
-    }
+    let load = run_load(2, async |client| client.submit(Increment::InSession).await.unwrap()).await;
+    assert_eq!(load.calls, load.requests * 3, "a replica has not applied each command once");
 }
 
-#[tokio::test(start_paused = true)]
+/// A retry of an idempotent command may be applied again. That must stay rare.
+#[virtual_time::test]
+async fn slow_idempotent_commands_keep_the_leader_and_run_at_least_once() {
+    let load =
+        run_load(2, async |client| client.submit(Increment::Idempotent).await.unwrap()).await;
+    assert!(load.calls >= load.requests * 3, "a replica has not applied each command");
+    let repeats = load.calls / 3 - load.requests;
+    assert!(
+        repeats <= load.requests / 20,
+        "{repeats} of {} commands were applied again",
+        load.requests
+    );
+}
+
+#[virtual_time::test]
 async fn slow_queries_keep_the_leader_and_run_once() {
     for clients in [2, 128] {
-        check_load(clients, 1, async |client| client.query(()).await.unwrap()).await;
+        let load = run_load(clients, async |client| client.query(()).await.unwrap()).await;
+        assert_eq!(load.calls, load.requests, "a query was executed again");
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn follower_votes_while_it_catches_up_but_answers_only_stale_reads() {
     let mut group = Group::new();
     let mut start =
@@ -141,7 +162,7 @@ async fn follower_votes_while_it_catches_up_but_answers_only_stale_reads() {
     assert_eq!(local.query(()).await, Ok(30 * 64 + 1));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
     let mut group = Group::new();
     let mut start =
@@ -170,7 +191,7 @@ async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
 }
 
 /// A subscriber arrives in the middle of an entry, so its query sees commands that were published to it.
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn subscription_continues_exactly_where_its_query_has_ended() {
     let servers = Group::new().start_all::<Slow>().await;
     let client = servers[&1].client();
@@ -196,7 +217,7 @@ async fn submit_many(client: &Client<Slow>, rounds: usize) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn local_readers_at_the_leader_do_not_delay_writes_or_shut_clients_out() {
     let servers = Group::new().start_all::<Slow>().await;
     let mut client = servers[&1].client();
@@ -223,7 +244,7 @@ async fn local_readers_at_the_leader_do_not_delay_writes_or_shut_clients_out() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn leader_that_applies_its_log_again_hands_over_when_a_current_node_returns() {
     let mut group = Group::new();
     let engine = |me, founders: &[_]| MultiPaxos::new(me, founders).can_lead(false);
@@ -249,7 +270,7 @@ async fn leader_that_applies_its_log_again_hands_over_when_a_current_node_return
     assert!(start.elapsed() < Duration::from_secs(10), "the write took {:?}", start.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn replacement_waits_until_the_new_node_has_applied_the_log() {
     let mut group = Group::new();
     let mut start = async |id| {
@@ -266,10 +287,11 @@ async fn replacement_waits_until_the_new_node_has_applied_the_log() {
     assert_eq!(client.submit(Increment::InSession).await, Ok(100 * 64 + 1));
 }
 
-#[tokio::test(start_paused = true)]
+#[virtual_time::test]
 async fn slow_commands_get_a_snapshot_by_their_time() {
-    let builder = Server::builder(NodeId(1), members([1])).network(Group::new().network);
-    let server = builder.in_memory().start(Slow(0)).await.unwrap();
+    let mut group = Group::new();
+    let builder = Server::builder(NodeId(1), members([1])).storage(group.storage(1));
+    let server = builder.network(group.network).start(Slow(0)).await.unwrap();
     let client = server.client();
 
     // The commands have about 100 kB for each 10 s, of the 64 MiB that a snapshot is due after.
