@@ -12,7 +12,7 @@ use protocol::Gid;
 use tokio::time::sleep;
 use txn2pc::{GlobalTxnStatus, ShardId, TxnHandle, TxnId};
 
-use crate::simulation::Simulation;
+use crate::simulation::{Simulation, TIMEOUT};
 
 /// This is longer than a coordinator keeps trying, and than `status` lets a transaction be prepared.
 const LONG_TIME: Duration = Duration::from_secs(31);
@@ -34,7 +34,12 @@ async fn prepare_across_cut(simulation: &Simulation, near: Gid, far: Gid) {
         Ok(())
     };
 
-    // These writes wait until both shards have reached their groups.
+    // Until a shard has reached its group, its old owner would serve it on the near side of the cut.
+    let first_set = simulation.admin().await.first_set();
+    let master = shardmaster::Connections::new(simulation.network("admin"), first_set, 0);
+    let is_installed =
+        shardmaster::Client::new(master, 0).wait_until_installed(map.num, TIMEOUT).await;
+    assert_eq!(is_installed, Ok(true));
     for key in keys {
         client.put(key.clone(), "old").await.unwrap();
     }
@@ -42,8 +47,7 @@ async fn prepare_across_cut(simulation: &Simulation, near: Gid, far: Gid) {
     let label = |node| view.registry.nodes[&node].address.split(':').next().unwrap();
     for one in view.registry.nodes_of(near).map(label).chain(["client"]) {
         for other in view.registry.nodes_of(far).map(label) {
-            simulation.cut(one, other);
-            simulation.cut(other, one);
+            simulation.separate(one, other);
         }
     }
 
