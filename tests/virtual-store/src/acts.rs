@@ -331,7 +331,10 @@ impl World {
             lost.pop();
         }
 
-        if set != FIRST_SET && self.chance(250) {
+        // Only a survivor without spares stays a lone voter. Few seeds lose a majority, so the seed that begins
+        // with this act does not leave that case to chance.
+        let leaves_lone_voter = self.episode.get() == 0;
+        if !leaves_lone_voter && set != FIRST_SET && self.chance(250) {
             lost.push(survivor);
         } else if self.chance(500) {
             tell(&format!("{survivor} is down"));
@@ -347,7 +350,7 @@ impl World {
         self.workload.end_history();
         tell(&format!("{} lose their disks", names(&lost)));
         self.lost_set.set(Some(set));
-        if self.chance(500) {
+        if leaves_lone_voter || self.chance(500) {
             join_all(lost.iter().map(|machine| self.discard(machine))).await;
             self.update_join();
         } else {

@@ -96,6 +96,12 @@ impl World {
             "truth: the voters are {groups:?}, but the store is {summary}"
         );
 
+        // A healthy store of three nodes or more survives one, even while it has advice about zones.
+        assert!(
+            nodes > 0 || self.machines().len() < 3,
+            "truth: the voters are {groups:?}, but the store is {summary}"
+        );
+
         let wants_zone = self.machines().iter().any(|machine| !machine.zone.get().is_empty());
         let is_as_asked =
             claim.nodes == self.placement.replicas / 2 && (claim.zones > 0 || !wants_zone);

@@ -80,6 +80,7 @@ async fn run_episodes(seed: u64) {
 
     for episode in 0..EPISODES {
         let act = if episode == 0 { first } else { world.pick(&ACTS) };
+        world.episode.set(episode);
         tell(&format!("episode {episode}: {act:?}"));
         tokio::select! {
             biased;

@@ -33,6 +33,8 @@ pub struct World {
     pub placement: Placement,
     /// The network of the operator, which no fault affects.
     pub network: Arc<dyn Network>,
+    /// The number of the present episode, from 0.
+    pub episode: Cell<usize>,
     /// The set that has lost its majority for good, until the operator has dealt with it.
     pub lost_set: Cell<Option<Gid>>,
     /// Whether the operator has given a group up.
@@ -52,6 +54,7 @@ impl World {
             workload: Rc::new(Workload::new(rng.fork(1))),
             options: options.into(),
             placement,
+            episode: Cell::new(0),
             lost_set: Cell::new(None),
             has_lost_keys: Cell::new(false),
             machines: RefCell::default(),
