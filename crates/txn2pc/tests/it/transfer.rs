@@ -100,7 +100,7 @@ impl Writers {
 fn random_migration(seed: u64, restarts: Restarts) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
     layer_simulations::direct::random_migration(seed, restarts, move |harness| {
-        writers.write(harness)
+        writers.write(harness);
     })
 }
 
