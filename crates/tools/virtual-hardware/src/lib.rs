@@ -9,8 +9,14 @@
 //!
 //! # Where to start reading
 //!
-//! [`Hardware`] connects the [`Machine`]s, and lets each [`Fault`] begin and end. A new fault is a variant
-//! there. A machine's disk is a [`Volume`], and `network.rs` has what its connections do at random.
+//! [`Hardware`] connects the [`Machine`]s, and lets each [`Fault`] begin and end. A machine's disk is a
+//! [`Volume`], and `network.rs` has what its connections do at random.
+//!
+//! # Adding a fault
+//!
+//! Add a variant to [`Fault`], and the compiler names the three places that must handle it. Each harness can
+//! then begin the fault. Random runs meet it once `random_fault` draws it, in `tests/virtual-store` and in
+//! `project-suites`. That step is deliberate, because a project's page must name each fault of its verdict.
 
 mod disk;
 mod fault;

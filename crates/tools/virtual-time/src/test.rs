@@ -22,10 +22,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
-    begin_run,
-    c_library::STARTED_THREADS,
-    event_log::{HASH, hash},
-    new_runtime, take_over_process,
+    begin_run, c_library::STARTED_THREADS, event_log::HASH, new_runtime, take_over_process,
 };
 
 /// The variable that gives a child process its seed.
@@ -71,7 +68,7 @@ where
 
 /// Runs `test` with `seed` in two processes, at any depth, and compares their traces.
 ///
-/// A trace has the run's log lines and the bytes that it sends over `net::MemoryNetwork`, each with its time.
+/// A trace has the run's `tracing` events and the bytes that it sends over `net::MemoryNetwork`, each with its time.
 /// It ends with the time at which the test ends, and the test's result.
 ///
 /// # Panics
@@ -100,7 +97,7 @@ fn assert_same_again(seed: u64, first: &Outcome) {
     assert!(
         start_child(seed, Output::Hidden) == *first,
         "two runs of seed {seed} differ, so the test or the code uses something that no seed decides, such \
-         as a file, a process id or a raw system call. Replay it twice with --trace, and compare the lines"
+         as a file, a process id or a raw system call. Replay it twice with --trace, and compare the lines that begin with `|`"
     );
 }
 
@@ -145,8 +142,8 @@ fn start_child(seed: u64, output: Output) -> Outcome {
     };
     assert!(
         outcome.started_threads == 0,
-        "the test has started a thread, whose progress no seed decides. Use an inline log and \
-         `SnapshotExecutor::Task`, or test in real time"
+        "the test has started a thread, whose progress no seed decides. Give servers storage without threads, \
+         as `layer_suites::Parts::without_threads` does, or test in real time"
     );
     outcome
 }
@@ -159,7 +156,7 @@ fn run_if_child<F: Future<Output: Serialize>>(test: impl FnOnce(u64) -> F) {
     // A child exits at the first call, so it would make the first run again in place of the second.
     assert!(
         !HAS_RUN.replace(true),
-        "a test may start only one run in virtual time: write a test for each"
+        "a test may start only one run in virtual time: call `seeds` once, in a plain `#[test] fn`"
     );
 
     let Ok(seed) = env::var(CHILD_SEED) else { return };
@@ -176,7 +173,7 @@ fn run(seed: u64, test: Pin<Box<dyn Future<Output = Value> + '_>>) -> ! {
     let run = async {
         begin_run().await;
         let result = test.await;
-        hash("the end");
+        tracing::debug!("the test has ended");
         let started_threads = STARTED_THREADS.load(Relaxed);
         Outcome { hash: HASH.load(Relaxed), started_threads, result }
     };
@@ -184,7 +181,6 @@ fn run(seed: u64, test: Pin<Box<dyn Future<Output = Value> + '_>>) -> ! {
     let Ok(outcome) = panic::catch_unwind(AssertUnwindSafe(|| new_runtime().block_on(run))) else {
         process::exit(1)
     };
-    simulator::event!("the trace ends ={:016x}", outcome.hash);
     println!("\n{OUTCOME}{}", serde_json::to_string(&outcome).expect("plain data"));
     process::exit(0)
 }

@@ -17,7 +17,7 @@ use crate::{
     now,
 };
 
-/// Adds all later events to the hash. A traced test also prints those from the level `INFO` on.
+/// Adds all later events to the hash. A traced test also prints them, except those of the level `TRACE`.
 pub(super) fn add_to_trace() {
     // tarpc tells of each call, which the bytes on the network show as well.
     let filter = Targets::new().with_default(Level::TRACE).with_target("tarpc", LevelFilter::OFF);
@@ -31,7 +31,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
         let mut line = Line(String::new());
         event.record(&mut line);
         hash(&line.0);
-        if *event.metadata().level() <= Level::INFO {
+        if *event.metadata().level() <= Level::DEBUG {
             let seconds = now().as_secs_f64();
             simulator::event!("{seconds:>8.3}{} ={:016x}", line.0, HASH.load(Relaxed));
         }
