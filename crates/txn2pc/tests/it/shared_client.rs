@@ -1,22 +1,29 @@
 //! Fairness among the many tasks of one client, and towards other clients. The keys `x` and `k` are
 //! in different groups.
+//!
+//! The tests run in virtual time, because the wait in a long queue would otherwise depend on the machine.
 
 use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
+use layer_suites::{Parts, TestCluster};
 use simulator::b;
 use tokio::sync::Notify;
 use txn2pc::{Op, StartTimestamp, Version, internals::wall_clock};
 
 use crate::{
-    end_to_end::{start_cluster, wait_until},
+    end_to_end::{start_cluster_on, wait_until},
     fixture::on_each_key,
 };
 
-#[tokio::test]
+async fn start_cluster() -> TestCluster {
+    start_cluster_on(Parts::default().without_threads()).await
+}
+
+#[virtual_time::test]
 async fn many_tasks_on_one_key_all_commit() {
     let mut cluster = start_cluster().await;
-    let client = cluster.txn_client(1).with_timeout(Duration::from_secs(20));
+    let client = cluster.txn_client(1);
     let extend = |_| {
         client.run(|txn| async move {
             let length = txn.get_for_update("x").await?.unwrap_or_default().len();
@@ -31,7 +38,7 @@ async fn many_tasks_on_one_key_all_commit() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn commit_overtakes_requests_that_wait_for_it() {
     let mut cluster = start_cluster().await;
     let client = cluster.txn_client(1);
@@ -50,7 +57,7 @@ async fn commit_overtakes_requests_that_wait_for_it() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn open_transaction_does_not_stop_others() {
     const BATCH: usize = 64;
     let mut cluster = start_cluster().await;
@@ -70,7 +77,7 @@ async fn open_transaction_does_not_stop_others() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[virtual_time::test]
 async fn slow_client_takes_the_time_of_the_leader() {
     const HOUR_MICROS: u64 = 3_600_000_000;
     let mut cluster = start_cluster().await;
@@ -100,7 +107,7 @@ async fn slow_client_takes_the_time_of_the_leader() {
 }
 
 /// The transaction holds `k` and waits for `x`, whose older holder then takes and writes `k` too.
-#[tokio::test]
+#[virtual_time::test]
 async fn wounded_transaction_runs_again_without_a_failed_commit() {
     let mut cluster = start_cluster().await;
     let client = cluster.txn_client(1);
@@ -134,11 +141,10 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
 }
 
 /// Each transaction gets the value of the one before it, which often has no version yet.
-#[tokio::test]
+#[virtual_time::test]
 async fn values_that_are_passed_on_are_validated_and_get_their_version() {
     let mut cluster = start_cluster().await;
-    let mut client = cluster.txn_client(1);
-    client.timeout = Duration::from_secs(20);
+    let client = cluster.txn_client(1);
 
     let extend = |number: usize| {
         client.run(move |txn| async move {
