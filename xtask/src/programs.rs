@@ -74,6 +74,7 @@ impl Program {
     pub(crate) fn command(&self) -> Command {
         let mut command = isolated(&self.path);
         command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
+        command.env("CARGO_PKG_NAME", &self.package);
         for (name, path) in &self.binaries {
             command.env(format!("CARGO_BIN_EXE_{name}"), path);
         }

@@ -99,7 +99,9 @@ pub(crate) fn replay_command(seed: Option<u64>) -> Option<String> {
         Depth::Soak { .. } => " --depth soak",
     };
     let seed = seed.map(|seed| format!(" --seed {seed}")).unwrap_or_default();
-    Some(format!("cargo xtask replay {test}{seed}{depth}"))
+    // Without the package, a replay builds all tests to search them. Cargo and xtask set the variable.
+    let package = env::var("CARGO_PKG_NAME").map(|name| format!(" -p {name}")).unwrap_or_default();
+    Some(format!("cargo xtask replay{package} {test}{seed}{depth}"))
 }
 
 /// The result of [`run_test`].

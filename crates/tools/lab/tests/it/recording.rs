@@ -35,7 +35,7 @@ const FAILING: &str = "recording::node_forgets_its_log";
 #[test]
 fn failing_simulation_prints_the_command_that_opens_it() {
     let simulator::TestRun { has_passed, printed } = simulator::run_test(FAILING, "MUST_FAIL", "1");
-    let command = format!("cargo xtask replay {FAILING} --seed 0 ");
+    let command = format!("cargo xtask replay -p lab {FAILING} --seed 0 ");
     let opens_lab = |line: &&str| line.contains(&command) && line.ends_with(" --lab");
     assert!(!has_passed && printed.lines().filter(opens_lab).count() == 1, "{printed}");
 }

@@ -260,7 +260,7 @@ fn variant_without_golden_bytes_is_detected() {
 }
 
 #[test]
-#[should_panic(expected = "cargo xtask replay failing_seed_is_named --seed ")]
+#[should_panic(expected = "cargo xtask replay -p simulator failing_seed_is_named --seed ")]
 fn failing_seed_is_named() {
     simulator::seeds(5, |seed| assert_ne!(seed % 5, 3));
 }
