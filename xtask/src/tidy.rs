@@ -72,7 +72,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     let allowed = allowed::read(&page);
     findings.extend(undeclared_dependencies(&allowed, &metadata::packages(&workspace.root)?));
     findings.extend(test_builds::check(&workspace.root, &allowed)?);
-    findings.extend(features::check(&workspace.root)?);
+    findings.extend(features::check(workspace)?);
 
     for finding in &findings {
         println!("{finding}");

@@ -6,8 +6,9 @@ use std::{collections::BTreeSet, path::Path};
 use anyhow::Result;
 
 use crate::{
-    SHARED_FEATURES,
+    LAYERS, SHARED_FEATURES, Workspace,
     process::{cargo, stdout},
+    programs::packages_with_tests,
     test_layer::judged_crates,
 };
 
@@ -21,7 +22,8 @@ const PER_LAYER: [&str; 2] = ["layer-simulations ", "layer-suites "];
 /// appear twice.
 type Build = BTreeSet<(String, String)>;
 
-pub(super) fn check(root: &Path) -> Result<BTreeSet<String>> {
+pub(super) fn check(workspace: &Workspace) -> Result<BTreeSet<String>> {
+    let root = &workspace.root;
     let all = resolve(root, "--workspace")?;
     // Cargo builds xtask before that can select a further package.
     let mut findings =
@@ -35,9 +37,19 @@ pub(super) fn check(root: &Path) -> Result<BTreeSet<String>> {
     }
 
     for selection in judged_crates().iter().map(|name| format!("--package {name}")).chain([demo]) {
-        let build = resolve(root, &format!("{selection} --package {SHARED_FEATURES}"))?;
+        let mut build = resolve(root, &format!("{selection} --package {SHARED_FEATURES}"))?;
+        build.retain(|(name, _)| !PER_LAYER.iter().any(|tool| name.starts_with(tool)));
         findings.extend(differences(&build, &all, "xtask/features"));
     }
+
+    // `test-all` builds these packages, and then the doctests of the whole workspace.
+    let mut above_layers = format!("--package {SHARED_FEATURES}");
+    for name in
+        packages_with_tests(workspace)?.iter().filter(|name| !LAYERS.contains(&name.as_str()))
+    {
+        above_layers += &format!(" --package {name}");
+    }
+    findings.extend(differences(&resolve(root, &above_layers)?, &all, "tests/cross-layer"));
     Ok(findings)
 }
 
@@ -50,7 +62,6 @@ fn resolve(root: &Path, selection: &str) -> Result<Build> {
 
 fn parse(tree: &str) -> Build {
     let crates = tree.lines().filter_map(|line| line.trim_end_matches(" (*)").split_once('|'));
-    let crates = crates.filter(|(name, _)| !PER_LAYER.iter().any(|tool| name.starts_with(tool)));
     crates.map(|(name, features)| (name.to_owned(), features.to_owned())).collect()
 }
 
@@ -73,8 +84,8 @@ mod tests {
 
     #[test]
     fn crate_with_fewer_features_than_in_the_workspace_is_found() {
-        let all = parse("a v1|x,y\nb v1|x\nc v1|\nlayer-suites v1|full\n");
-        let found = differences(&parse("a v1|x\nb v1|x (*)\n\nlayer-suites v1|\n"), &all, "xtask");
+        let all = parse("a v1|x,y\nb v1|x\nc v1|\n");
+        let found = differences(&parse("a v1|x\nb v1|x (*)\n\n"), &all, "xtask");
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found.first().unwrap().starts_with("a v1 is built twice, with [x] and with [x,y]"));
     }
