@@ -16,7 +16,7 @@ use crate::{
     Members, StateMachine,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     consensus::{Level, RequestError, Role, Slot},
-    message::{ClientRequest, Never, NodeStatus, Reply, Request},
+    message::{BusyCause, ClientRequest, Never, NodeStatus, Reply, Request},
     production::notice::log_notice,
     snapshot::Digest,
 };
@@ -397,6 +397,10 @@ impl<V> Connections<V> {
             Ok(Reply::Error(RequestError::Busy)) => {
                 let causes = "overloaded, short of space, or waiting for a conflicting request";
                 retries.set_cause(to, format!("{to} is busy ({causes})"));
+                AttemptResult::Error(RequestError::Busy)
+            }
+            Ok(Reply::BusyBecause(BusyCause(cause))) => {
+                retries.set_cause(to, cause);
                 AttemptResult::Error(RequestError::Busy)
             }
             Ok(reply) => reply.into(),

@@ -39,7 +39,7 @@ pub use paxos;
 pub use production::tls::tls;
 pub use production::{membership::MembershipError, memory, survivor};
 pub use protocol::SeqNum;
-pub use protocol::{ClusterId, NodeId};
+pub use protocol::{ClusterId, ClusterVersion, NodeId};
 #[doc(inline)]
 pub use server::Builder;
 pub use server::ConsensusEngine;

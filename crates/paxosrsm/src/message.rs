@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::{Caller, Denied};
 use paxos::agreement::GroupIdentity;
-use protocol::{DiskHealth, Histogram, Immediate, NodeId};
+use protocol::{ClusterVersion, DiskHealth, Histogram, Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -225,12 +225,24 @@ pub enum Reply<R> {
     Membership(Arc<Membership>),
     /// The reply to [`Request::GetReadIndex`].
     ReadIndex(ReadIndex),
+    /// Like [`RequestError::Busy`], with the cause. Since cluster version 2.
+    BusyBecause(BusyCause),
     /// Local: the reply to [`Request::LocalRead`].
     #[serde(skip)]
     LocalResult(LocalResult),
     /// Local: the caller of a [`Request::Unvalidated`] lacks a role.
     #[serde(skip)]
     Denied(Denied),
+}
+
+impl<R> Reply<R> {
+    /// Returns this reply as a caller of `version` can decode it.
+    pub(crate) fn for_version(self, version: ClusterVersion) -> Self {
+        match self {
+            Self::BusyBecause(_) if version < ClusterVersion::V2 => Self::Error(RequestError::Busy),
+            reply => reply,
+        }
+    }
 }
 
 impl Immediate for InvalidRequest {
@@ -244,6 +256,13 @@ impl<R> From<InvalidRequest> for Reply<R> {
             InvalidRequest::Refused(error) => Self::Error(error),
         }
     }
+}
+
+/// The cause for which a [scheduler](crate::scheduler::Action::RejectBecause) has rejected a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BusyCause(pub String);
+impl Immediate for BusyCause {
+    const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";
 }
 
 /// The result of a successful [`ClientRequest`].
@@ -475,6 +494,7 @@ impl_from!(
     Request::PeerHashes(PeerHashes),
     Request::GetReadIndex(GetReadIndex),
     Reply::ReadIndex(ReadIndex),
+    Reply::BusyBecause(BusyCause),
     Reply::LocalResult(LocalResult),
     Reply::Done(ClientReply),
     Reply::Error(RequestError),

@@ -7,6 +7,7 @@
 //! | stop a leader without waiting for an election timeout | `handover.rs` |
 //! | encrypt and authenticate connections | `tls.rs` |
 //! | stay within the memory and the disk | `memory.rs`, `space_monitor.rs`, `budget.rs` |
+//! | turn the formats of a new release on | `version.rs` |
 //! | see what a node does | `meter.rs`, `notice.rs` |
 //!
 //! The replica's own part in these tasks has no I/O, and is in `core/production/`.
@@ -22,3 +23,4 @@ pub(crate) mod space_monitor;
 pub mod survivor;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+pub(crate) mod version;

@@ -16,10 +16,10 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use net::{
     Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Identity, IdentityError,
-    Inbox, Network, Parent, PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode,
-    Server, budget::Charged, drive, handshake::INFO_SERVICE, inbox, limits,
+    Inbox, Network, Parent, PeerTransport, PeersConfig, PerClassTransport, Role, RpcService,
+    RunningNode, Server, budget::Charged, drive, handshake::INFO_SERVICE, inbox, limits,
 };
-use protocol::{Core, Gid, NodeId, record};
+use protocol::{ClusterVersion, Core, Gid, NodeId, record};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -38,6 +38,7 @@ use crate::{
         handover,
         notice::{Source, log_notice},
         space_monitor::{self, MonitoredReplica},
+        version,
     },
     snapshot::Restored,
     state_machine::StateMachine,
@@ -76,6 +77,7 @@ pub fn into_result<R>(reply: Reply<R>) -> Result<ClientReply, RequestError> {
     match reply {
         Reply::Done(done) => Ok(done),
         Reply::Error(error) => Err(error),
+        Reply::BusyBecause(_) => Err(RequestError::Busy),
         _ => Err(RequestError::OutcomeUnknown),
     }
 }
@@ -233,7 +235,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let first = groups.first().ok_or(OpenError::Removed)?;
     let seed = first.storage.seed;
     let cluster = first.storage.cluster.id();
-    let files = groups.iter().map(|group| Arc::clone(&group.storage.cluster)).collect();
+    let files: Vec<_> = groups.iter().map(|group| Arc::clone(&group.storage.cluster)).collect();
     let logs = groups
         .iter()
         .filter_map(|group| Some((group.storage.group, group.storage.wal.clone()?)))
@@ -246,9 +248,9 @@ pub(crate) async fn start<E: ConsensusEngine>(
         others.remove(&me);
         parent = Some(Parent { service: INFO_SERVICE, addrs: others.into_iter().collect() });
     }
-    let identity = match (cluster, &parent) {
-        (None, None) => Identity::founder(me),
-        (cluster, _) => Identity::server(cluster, me),
+    let (identity, default_version) = match (cluster, &parent) {
+        (None, None) => (Identity::founder(me), ClusterVersion::NEWEST),
+        (cluster, _) => (Identity::server(cluster, me), ClusterVersion::V1),
     };
 
     // With port 0, the node's address is known only once the node listens.
@@ -269,6 +271,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
 
     // All replicas recover before any task starts, so that an error leaves nothing running.
     let Recovered { replicas, tasks, monitored, starting } = host.recover_all(groups)?;
+    version::raise(&identity, &files, options.version.unwrap_or(default_version))?;
 
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
@@ -589,7 +592,9 @@ fn serve_peers<E: ConsensusEngine>(
     budget: Arc<ClientBudget>,
 ) -> RpcService {
     let handles = handles.clone();
-    RpcService::from_fn(ConnectionLimits::PEER, move |peer, (group, request): GroupRequest<E>| {
+    let role_for = |_: &GroupRequest<E>| Role::Node;
+    RpcService::with_roles(ConnectionLimits::PEER, role_for, move |caller, (group, request)| {
+        let peer = caller.node;
         let handle = handles.get(&group).cloned();
         // Only a forwarded request counts toward the budget, as that of a client.
         let admitted = if matches!(request, Request::Client(_)) {
@@ -609,7 +614,7 @@ fn serve_peers<E: ConsensusEngine>(
                 },
                 Ok((Some(mut admitted), request)) => {
                     let reply = admitted.send(&handle, peer, request).await.map_err(stopped)?;
-                    admitted.finish(reply).await
+                    admitted.finish(reply.for_version(caller.version)).await
                 }
                 Err(refused) => refused.reply().await,
             })

@@ -133,7 +133,8 @@ pub trait StateMachine: Sized + Send + 'static {
     /// Checks that `caller` may send this command, and that the command is within its limits.
     ///
     /// The replica that receives a command from the network checks it, before it is forwarded or
-    /// logged. The commands of the node's own tasks are not checked.
+    /// logged. The commands of the node's own tasks are not checked. A command that an older release
+    /// cannot decode is [`Malformed`](RequestError::Malformed) unless [`Caller::version`] has it.
     fn validate_command(_caller: Caller, _command: &Self::Command) -> Result<(), InvalidRequest> {
         Ok(())
     }

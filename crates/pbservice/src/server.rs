@@ -109,7 +109,8 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
         if identity.cluster().is_some() {
             return net::check_addresses(&*network, &identity, Some(parent)).await;
         }
-        let id = net::learn_cluster(&*network, &identity, &parent).await;
+        // This store has the same formats in every cluster version.
+        let (id, _) = net::learn_cluster(&*network, &identity, &parent).await;
         cluster.save_id(id)?;
         identity.set_cluster(id);
         Ok(())

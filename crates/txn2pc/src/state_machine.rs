@@ -248,13 +248,13 @@ impl Participant {
         &self.group
     }
 
-    /// Deletes a key outside of any transaction. Does nothing if the key is locked or not served here.
+    /// Changes a key outside of any transaction. Does nothing if the key is locked or not served here.
     ///
     /// A wrapper can change a key in no other way, apart from commands.
-    pub fn delete_if_unlocked(&mut self, key: &[u8]) {
+    pub fn write_if_unlocked(&mut self, key: &[u8], write: &Write) {
         let _ = self.group.update_if_serving(self.group.map().shard_of(key), |shard| {
             if !shard.attachment.locks.is_locked(key) {
-                shard.write(key, &Write::Delete);
+                shard.write(key, write);
             }
         });
     }

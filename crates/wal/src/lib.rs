@@ -100,7 +100,7 @@ pub mod directory {
     pub use crate::disk::{read_file, write_atomically};
     pub use crate::production::cluster_file::{CLUSTER_FILE, ClusterFile};
     pub use crate::production::identity::{DiskIdentity, IDENTITY_FILE};
-    pub use crate::production::versions::check_versions;
+    pub use crate::production::versions::{check_versions, raise_version};
 }
 
 /// What only tests and tools need: reading the records of a log without opening it, and the faults of

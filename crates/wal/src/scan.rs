@@ -462,7 +462,7 @@ fn read_segment_header(
     };
 
     if header.disk != identity.disk || header.node != identity.node {
-        let foreign = DiskIdentity { disk: header.disk, node: header.node, incarnation: 0 };
+        let foreign = DiskIdentity::new(header.disk, header.node);
         let found = foreign.describe();
         let expected = identity.describe();
         return Err(OpenError::WrongIdentity { dir, file, found, expected });

@@ -8,12 +8,12 @@ use std::{
 };
 
 use futures_util::future::{join_all, try_join};
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::{
     Addr, Identity, Network, fetch_info,
-    handshake::{ConnectionRefusal, HandshakeError, INFO_SERVICE},
+    handshake::{ConnectionRefusal, HandshakeError, INFO_SERVICE, NodeInfo},
     limits::{
         CONNECT_TIMEOUT, MAX_STARTUP_INTERVAL, MIN_STARTUP_INTERVAL, OVERDUE_CONNECT_TIMEOUT,
     },
@@ -56,21 +56,28 @@ pub enum IdentityError {
     AddressInUse,
 }
 
-/// Waits until the reachable nodes of `parent` agree on a cluster id, and returns it.
+/// Waits until the reachable nodes of `parent` agree on a cluster id. Returns the id, and the highest
+/// cluster version among those nodes.
 ///
-/// Save the id, and then pass it to [`Identity::set_cluster`].
-pub async fn learn_cluster(network: &dyn Network, node: &Identity, parent: &Parent) -> ClusterId {
+/// Save both, and then pass them to [`Identity::raise_version`] and [`Identity::set_cluster`].
+pub async fn learn_cluster(
+    network: &dyn Network,
+    node: &Identity,
+    parent: &Parent,
+) -> (ClusterId, ClusterVersion) {
     let start = Instant::now();
     loop {
         let mut clusters = BTreeSet::new();
+        let mut version = ClusterVersion::V1;
         let mut missing = Vec::new();
         for (addr, reply) in ask(network, node, parent, start).await {
             let reason = match reply {
-                Ok(Some(cluster)) => {
+                Ok(NodeInfo { cluster: Some(cluster), versions, .. }) => {
                     clusters.insert(cluster);
+                    version = version.max(ClusterVersion(versions.oldest));
                     "its nodes disagree".to_owned()
                 }
-                Ok(None) => "it is new too".to_owned(),
+                Ok(_) => "it is new too".to_owned(),
                 Err(error) => error.to_string(),
             };
             missing.push(match parent.service {
@@ -82,7 +89,7 @@ pub async fn learn_cluster(network: &dyn Network, node: &Identity, parent: &Pare
         if clusters.len() == 1
             && let Some(cluster) = clusters.first()
         {
-            return *cluster;
+            return (*cluster, version);
         }
 
         node.report_waiting(start, missing.join(", "));
@@ -132,8 +139,8 @@ async fn wait_for_own_node(
     }
 }
 
-/// The cluster at each address, or the reason why it could not be read.
-type Replies = Vec<(Addr, Result<Option<ClusterId>, HandshakeError>)>;
+/// What the node at each address says of itself, or the reason why it could not be asked.
+type Replies = Vec<(Addr, Result<NodeInfo, HandshakeError>)>;
 
 /// Asks all nodes of `whom` at once for their cluster ids. The first round began at `start`.
 async fn ask(network: &dyn Network, node: &Identity, whom: &Parent, start: Instant) -> Replies {
@@ -144,12 +151,12 @@ async fn ask(network: &dyn Network, node: &Identity, whom: &Parent, start: Insta
     let mut calls = Vec::new();
     for (&expected, addr) in &whom.addrs {
         calls.push(async move {
-            let cluster = match fetch_info(network, addr, hello, time_limit).await {
-                Ok(info) if info.node == expected => Ok(info.cluster),
+            let reply = match fetch_info(network, addr, hello, time_limit).await {
+                Ok(info) if info.node == expected => Ok(info),
                 Ok(info) => Err(HandshakeError::WrongNode { expected, found: info.node }),
                 Err(error) => Err(error),
             };
-            (addr.clone(), cluster)
+            (addr.clone(), reply)
         });
     }
     join_all(calls).await
@@ -161,7 +168,7 @@ fn has_own_node(replies: Replies, own: Option<ClusterId>) -> io::Result<bool> {
     let total = replies.len();
     let mut foreign = Vec::new();
     for (addr, reply) in replies {
-        match reply {
+        match reply.map(|info| info.cluster) {
             Ok(cluster) if cluster == own => return Ok(true),
             Ok(Some(_)) | Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { .. })) => {
                 foreign.push(addr);

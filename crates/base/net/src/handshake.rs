@@ -7,12 +7,15 @@
 //! Each side sends the range of wire versions that it supports, and both use the newest version that is
 //! in both ranges. The header and the [`Hello`] precede that agreement, so they never change.
 //!
+//! Between two nodes, each range begins at that node's [`ClusterVersion`]. So a node of an older release
+//! is refused once the version has risen, while a client of that release is still served.
+//!
 //! A connection that does not start with the magic bytes is closed without a reply, unless it starts
 //! like TLS: a reply then shows the caller that this side does not use it.
 
 use std::{collections::BTreeMap, fmt, io};
 
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -25,7 +28,7 @@ use crate::{
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
 /// The wire versions that this build supports.
-pub const VERSIONS: VersionRange = VersionRange { oldest: 1, newest: 1 };
+pub const VERSIONS: VersionRange = VersionRange::since(ClusterVersion::V1);
 
 /// The service name with which a caller asks only for a node's [`NodeInfo`]. The node replies to
 /// any caller, even one from another cluster, and then closes the connection.
@@ -47,12 +50,24 @@ pub struct VersionRange {
 }
 
 impl VersionRange {
+    /// Returns the versions from `oldest` to the newest that this build supports.
+    #[must_use]
+    pub const fn since(oldest: ClusterVersion) -> Self {
+        Self { oldest: oldest.0, newest: ClusterVersion::NEWEST.0 }
+    }
+
     /// Returns the newest version that is in both ranges.
     #[must_use]
     pub fn agree(self, other: Self) -> Option<u16> {
         let oldest = self.oldest.max(other.oldest);
         let newest = self.newest.min(other.newest);
         (oldest <= newest).then_some(newest)
+    }
+}
+
+impl Default for VersionRange {
+    fn default() -> Self {
+        VERSIONS
     }
 }
 
@@ -75,6 +90,9 @@ pub struct Hello {
     pub node: Option<NodeId>,
     /// The name of the requested service.
     pub service: String,
+    /// The caller's wire versions. They are sent in the header.
+    #[serde(skip)]
+    pub versions: VersionRange,
 }
 
 /// A server's description of itself, sent when it accepts a connection.
@@ -88,6 +106,9 @@ pub struct NodeInfo {
     pub addrs: BTreeMap<NodeId, Addr>,
     /// The names of the server's services, which tell a client what kind of node it has reached.
     pub services: Vec<String>,
+    /// The wire versions that the server offers to this caller. They are sent in the header.
+    #[serde(skip)]
+    pub versions: VersionRange,
 }
 
 /// The reason why a server refused a connection.
@@ -200,10 +221,10 @@ pub async fn client_handshake<S>(stream: &mut S, hello: &Hello) -> Result<NodeIn
 where
     S: AsyncRead + AsyncWrite + Unpin + ?Sized,
 {
-    write_frame(stream, hello).await?;
-    match read_frame(stream).await {
-        Ok(HelloReply::Accepted(info)) => Ok(info),
-        Ok(HelloReply::Refused(refusal)) => Err(HandshakeError::Refused(refusal)),
+    write_frame(stream, hello.versions, hello).await?;
+    match read_frame(stream, hello.versions).await {
+        Ok((versions, HelloReply::Accepted(info))) => Ok(NodeInfo { versions, ..info }),
+        Ok((_, HelloReply::Refused(refusal))) => Err(HandshakeError::Refused(refusal)),
         Err(HandshakeError::VersionMismatch { versions }) => {
             Err(HandshakeError::Refused(ConnectionRefusal::WrongVersion { expected: versions }))
         }
@@ -219,11 +240,11 @@ where
 pub async fn read_hello<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
 ) -> Result<Hello, HandshakeError> {
-    let hello: Hello = read_frame(stream).await?;
+    let (versions, hello): (_, Hello) = read_frame(stream, VERSIONS).await?;
     if hello.service.len() > MAX_SERVICE_NAME {
         return Err(HandshakeError::Malformed);
     }
-    Ok(hello)
+    Ok(Hello { versions, ..hello })
 }
 
 /// Completes the server's side of the handshake by sending its [`NodeInfo`] or a refusal.
@@ -238,14 +259,21 @@ pub async fn write_reply<S>(
 where
     S: AsyncWrite + Unpin + ?Sized,
 {
-    let reply = match result {
-        Ok(info) => HelloReply::Accepted(info),
-        Err(refusal) => HelloReply::Refused(refusal),
+    let (versions, reply) = match result {
+        Ok(info) => (info.versions, HelloReply::Accepted(info)),
+        Err(refusal @ ConnectionRefusal::WrongVersion { expected }) => {
+            (expected, HelloReply::Refused(refusal))
+        }
+        Err(refusal) => (VERSIONS, HelloReply::Refused(refusal)),
     };
-    write_frame(stream, &reply).await
+    write_frame(stream, versions, &reply).await
 }
 
-async fn write_frame<S, T>(stream: &mut S, value: &T) -> Result<(), HandshakeError>
+async fn write_frame<S, T>(
+    stream: &mut S,
+    versions: VersionRange,
+    value: &T,
+) -> Result<(), HandshakeError>
 where
     S: AsyncWrite + Unpin + ?Sized,
     T: Serialize,
@@ -256,8 +284,8 @@ where
 
     let mut frame = Vec::with_capacity(HEADER_LEN + payload.len());
     frame.extend_from_slice(&MAGIC);
-    frame.extend_from_slice(&VERSIONS.oldest.to_be_bytes());
-    frame.extend_from_slice(&VERSIONS.newest.to_be_bytes());
+    frame.extend_from_slice(&versions.oldest.to_be_bytes());
+    frame.extend_from_slice(&versions.newest.to_be_bytes());
     frame.extend_from_slice(&length.to_be_bytes());
     frame.extend_from_slice(&payload);
 
@@ -266,9 +294,12 @@ where
     Ok(())
 }
 
-/// Reads exactly one handshake frame. Unbuffered, because the following bytes belong to the
-/// service.
-async fn read_frame<S, T>(stream: &mut S) -> Result<T, HandshakeError>
+/// Reads exactly one handshake frame, whose versions must overlap `own`. Unbuffered, because the
+/// following bytes belong to the service.
+async fn read_frame<S, T>(
+    stream: &mut S,
+    own: VersionRange,
+) -> Result<(VersionRange, T), HandshakeError>
 where
     S: AsyncRead + Unpin + ?Sized,
     T: DeserializeOwned,
@@ -294,9 +325,9 @@ where
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload).await?;
 
-    // This build has one version, so nothing depends on which was agreed.
-    if VERSIONS.agree(versions).is_none() {
+    if own.agree(versions).is_none() {
         return Err(HandshakeError::VersionMismatch { versions });
     }
-    protocol::codec::decode(&payload, MAX_HELLO_FRAME as u64).map_err(|_| HandshakeError::Malformed)
+    let value = protocol::codec::decode(&payload, MAX_HELLO_FRAME as u64);
+    Ok((versions, value.map_err(|_| HandshakeError::Malformed)?))
 }

@@ -1,14 +1,17 @@
-//! The identity that a node or client presents in the handshake: its cluster and its node id.
+//! The identity that a node or client presents in the handshake: its cluster, its node id and its versions.
 //!
 //! A node serves no client before it has a cluster id. A *founder* gets the id from its own group,
 //! so it talks to its peers before that. Any other new node talks to nobody.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU16, Ordering::Relaxed},
+    },
 };
 
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
@@ -17,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Addr,
-    handshake::{ConnectionRefusal, HandshakeError, Hello, NodeInfo},
+    handshake::{ConnectionRefusal, HandshakeError, Hello, NodeInfo, VERSIONS, VersionRange},
     limits::{CLUSTER_ID_WAIT, MAX_HELLO_FRAME, MAX_INFO_ADDRS, WAITING_REPORT_DELAY},
     mutex::lock,
 };
@@ -47,6 +50,8 @@ struct Shared {
     cluster: Arc<OnceLock<ClusterId>>,
     /// Signals, by being cancelled, that a server has its cluster id.
     cluster_known: CancellationToken,
+    /// The version to which the node was raised, or 0.
+    version: AtomicU16,
     addrs: Mutex<BTreeMap<NodeId, Addr>>,
     /// What a new node waits for.
     waiting: Mutex<Option<WaitReport>>,
@@ -141,6 +146,18 @@ impl Identity {
         self.0.cluster_known.cancel();
     }
 
+    /// Returns the node's cluster version, which is the first until it is raised.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        ClusterVersion(self.0.version.load(Relaxed)).max(ClusterVersion::V1)
+    }
+
+    /// Raises the node's cluster version, which must be durable. The node then accepts the requests of
+    /// that version, and makes no new connection with a node that lacks it.
+    pub fn raise_version(&self, version: ClusterVersion) {
+        self.0.version.fetch_max(version.0, Relaxed);
+    }
+
     /// Sets the members that [`NodeInfo::addrs`] lists.
     pub fn set_members(&self, addrs: impl IntoIterator<Item = (NodeId, Addr)>) {
         let others = addrs.into_iter().filter(|(node, _)| Some(*node) != self.0.node);
@@ -167,13 +184,23 @@ impl Identity {
     /// Returns the first message of a connection to `service`.
     #[must_use]
     pub fn hello(&self, service: &str) -> Hello {
-        Hello { cluster: self.cluster(), node: self.0.node, service: service.to_owned() }
+        Hello {
+            cluster: self.cluster(),
+            node: self.0.node,
+            service: service.to_owned(),
+            versions: VersionRange::since(self.version()),
+        }
+    }
+
+    /// Returns the wire versions that this node offers to the sender of `hello`.
+    pub(crate) fn versions_for(&self, hello: &Hello) -> VersionRange {
+        if hello.node.is_some() { VersionRange::since(self.version()) } else { VERSIONS }
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
         let node = self.0.node.expect("a server has the identity of a node");
         let addrs = lock(&self.0.addrs).clone();
-        NodeInfo { node, cluster: self.cluster(), addrs, services: Vec::new() }
+        NodeInfo { node, cluster: self.cluster(), addrs, ..NodeInfo::default() }
     }
 
     /// Returns the time at which `node` has last connected to this node.

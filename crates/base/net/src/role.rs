@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// What a caller may do. Each role includes the earlier ones.
@@ -47,6 +47,9 @@ pub struct Caller {
     pub node: Option<NodeId>,
     /// What the caller may do.
     pub role: Role,
+    /// The newest formats that this request and its reply may have: the caller knows them, and the
+    /// server's cluster has turned them on.
+    pub version: ClusterVersion,
 }
 
 impl Caller {

@@ -16,7 +16,7 @@ use futures_util::{
     future::{AbortHandle, Abortable},
     stream::FuturesUnordered,
 };
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 use tarpc::{
     ChannelError, ServerError,
@@ -103,7 +103,7 @@ impl Server {
     /// Serves connections from `listener` until the returned node is shut down or dropped.
     #[must_use]
     pub fn start(self, mut listener: Box<dyn Listener>) -> RunningNode {
-        let mut running = RunningNode::new(listener.addr(), self.counters());
+        let mut running = RunningNode::new(listener.addr(), self.identity.clone(), self.counters());
         let token = running.tasks.token.clone();
         running.tasks.spawn_uncancelled(Box::pin(async move {
             let server = Arc::new(self);
@@ -206,7 +206,12 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permi
     };
     permit.move_to(pool);
 
-    let caller = Caller { node: hello.node, role: stream.role() };
+    // The cluster version can rise while the connection lasts.
+    let role = stream.role();
+    let caller = || {
+        let version = server.identity.version().min(ClusterVersion(hello.versions.newest));
+        Caller { node: hello.node, role, version }
+    };
     let codec = ServerCodec::new(service.limits.max_frame, service.decode);
     let transport = ServerTransport::new(stream, codec, frames.clone(), server.budget.clone());
     let outcome = serve_requests(service, caller, transport, &permit).await;
@@ -225,8 +230,9 @@ async fn server_handshake(
 ) -> Result<Option<(Hello, RpcService)>, HandshakeError> {
     let result = match handshake::read_hello(stream).await {
         Ok(hello) => {
+            let versions = server.identity.versions_for(&hello);
             let role = stream.role();
-            server.check_hello(hello, role).await
+            server.check_hello(hello, role).await.map(|accepted| (versions, accepted))
         }
         // Health checks connect and close without a handshake, which deserves no warning. TLS logs
         // its own refusals.
@@ -247,9 +253,9 @@ async fn server_handshake(
     };
 
     match result {
-        Ok(accepted) => {
+        Ok((versions, accepted)) => {
             let services = server.services.keys().cloned().collect();
-            let info = NodeInfo { services, ..server.identity.info() };
+            let info = NodeInfo { services, versions, ..server.identity.info() };
             handshake::write_reply(stream, Ok(info)).await?;
             Ok(accepted)
         }
@@ -273,6 +279,12 @@ impl Server {
             let refusal = ConnectionRefusal::Denied(Denied(Role::Node));
             self.log_refusal(Some(&hello), &refusal);
             return Err(refusal);
+        }
+        let expected = self.identity.versions_for(&hello);
+        if expected.agree(hello.versions).is_none() {
+            let mismatch = HandshakeError::VersionMismatch { versions: hello.versions };
+            self.log_refusal(Some(&hello), &mismatch);
+            return Err(ConnectionRefusal::WrongVersion { expected });
         }
         if hello.service == handshake::INFO_SERVICE {
             return Ok(None);
@@ -425,7 +437,7 @@ fn deny(denied: Denied) -> Handler {
 /// panicking handler closes the connection, and its caller fails immediately instead of timing out.
 async fn serve_requests(
     service: RpcService,
-    caller: Caller,
+    caller: impl Fn() -> Caller,
     transport: ServerTransport,
     permit: &Permit,
 ) -> Result<(), FrameError> {
@@ -462,7 +474,7 @@ async fn serve_requests(
                 let Some(TrackedRequest { request, abort_registration, .. }) = next else {
                     return channel.as_mut().poll_flush(cx);
                 };
-                let reply = handler(caller, request.message).reply(request.id);
+                let reply = handler(caller(), request.message).reply(request.id);
                 handlers.push(Abortable::new(reply, abort_registration));
                 started += 1;
             }

@@ -6,7 +6,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Addr, Counters, limits::HANDOVER_TIMEOUT};
+use crate::{Addr, Counters, Identity, limits::HANDOVER_TIMEOUT};
 
 /// A running node. Dropping it aborts its tasks; [`shutdown`](Self::shutdown) also waits for them.
 pub struct RunningNode<H = ()> {
@@ -14,6 +14,8 @@ pub struct RunningNode<H = ()> {
     pub handle: H,
     /// The listening address.
     pub addr: Addr,
+    /// The identity that the node presents.
+    pub identity: Identity,
     /// The connection statistics.
     pub counters: Arc<Counters>,
     /// The accept loop, drivers and background tasks.
@@ -21,15 +23,16 @@ pub struct RunningNode<H = ()> {
 }
 
 impl RunningNode {
-    pub(crate) fn new(addr: Addr, counters: Arc<Counters>) -> Self {
-        Self { handle: (), addr, counters, tasks: Tasks::default() }
+    pub(crate) fn new(addr: Addr, identity: Identity, counters: Arc<Counters>) -> Self {
+        Self { handle: (), addr, identity, counters, tasks: Tasks::default() }
     }
 }
 
 impl<H> RunningNode<H> {
     /// Replaces [`handle`](Self::handle). Pass `()` to give different kinds of node the same type.
     pub fn with_handle<T>(self, handle: T) -> RunningNode<T> {
-        RunningNode { handle, addr: self.addr, counters: self.counters, tasks: self.tasks }
+        let Self { addr, identity, counters, tasks, .. } = self;
+        RunningNode { handle, addr, identity, counters, tasks }
     }
 
     /// Waits until a task fails, for example after a log error, or until all tasks have ended.

@@ -65,6 +65,22 @@ impl FromStr for ClusterId {
     }
 }
 
+/// The newest formats that the nodes of a cluster may write and send. It only rises, and only when the
+/// operator says that no node will run an older release again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterVersion(pub u16);
+
+impl ClusterVersion {
+    /// The formats of release 0.1.
+    pub const V1: Self = Self(1);
+    /// The formats of release 0.2.
+    pub const V2: Self = Self(2);
+    /// The newest version that this release knows.
+    pub const NEWEST: Self = Self::V2;
+}
+
+crate::display_newtype!(ClusterVersion, "cluster version {}");
+
 /// Monotonic time in nanoseconds. The driver chooses the origin, usually its own start.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,

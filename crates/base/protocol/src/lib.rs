@@ -80,7 +80,7 @@ pub use disk_health::{
 };
 pub use durable_core::{DurableCore, Fork, ForkToken};
 pub use histogram::Histogram;
-pub use ids::{CallId, ClusterId, DiskId, Gid, Lsn, NodeId, SeqNum, Time};
+pub use ids::{CallId, ClusterId, ClusterVersion, DiskId, Gid, Lsn, NodeId, SeqNum, Time};
 pub use log::Log;
 pub use rng::Rng;
 pub use suspend::SuspendedTime;

@@ -403,7 +403,11 @@ fn clients_cannot_submit_leader_entries_or_invalid_commands() {
     ];
     let leader_entries =
         [LogEntry::NewEpoch(Policy::Detect), LogEntry::Timeouts { epoch: 1, commands: vec![] }];
-    let caller = net::Caller { node: None, role: net::Role::Node };
+    let caller = net::Caller {
+        node: None,
+        role: net::Role::Node,
+        version: paxosrsm::ClusterVersion::NEWEST,
+    };
     for entry in commands.map(LogEntry::Client).iter().chain(&leader_entries) {
         assert!(LockStateMachine::validate_command(caller, entry).is_err(), "{entry:?}");
     }
@@ -412,7 +416,7 @@ fn clients_cannot_submit_leader_entries_or_invalid_commands() {
 #[test]
 fn only_an_administrator_skips_tokens_and_none_uses_them_up() {
     let is_valid = |role, token| {
-        let caller = net::Caller { node: None, role };
+        let caller = net::Caller { node: None, role, version: paxosrsm::ClusterVersion::NEWEST };
         LockStateMachine::validate_command(caller, &LogEntry::SkipTokens(Token(token))).is_ok()
     };
     assert!(is_valid(net::Role::Admin, 1 << 62));

@@ -11,7 +11,7 @@ use std::{
 use net::{
     Addr, Network, NodeAddrs, Parent, TcpNetwork, budget::Budget, limits::FIRST_CALL_TIMEOUT,
 };
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 use wal::{NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
 
 use crate::{
@@ -50,6 +50,7 @@ pub(super) struct Options {
     pub(super) listen: Option<Addr>,
     pub(super) peer_service: &'static str,
     pub(super) parent: Option<Parent>,
+    pub(super) version: Option<ClusterVersion>,
     pub(super) memory: Option<MemoryLimit>,
     pub(super) budget: Budget,
     pub(super) may_overfill: MayOverfill,
@@ -66,6 +67,7 @@ impl Builder {
             listen: None,
             peer_service: super::SERVICE,
             parent: None,
+            version: None,
             memory: None,
             budget: Budget::default(),
             may_overfill: Box::new(|| false),
@@ -149,6 +151,17 @@ impl<E> Builder<E> {
     /// command that an operator gives once.
     pub fn found_alone(self, is_founding_alone: bool) -> Self {
         Self { is_founding_alone, ..self }
+    }
+
+    /// Lets the node use the formats of `version`. Pass it only once all nodes of the cluster run a release
+    /// that has this version: an older release then refuses the directory, and the node refuses its
+    /// connections. The version never falls, so later starts do not need the option.
+    ///
+    /// Default: a directory keeps its version, a new cluster has the newest, and a node that joins a cluster
+    /// takes its version.
+    pub fn cluster_version(mut self, version: ClusterVersion) -> Self {
+        self.options.version = Some(version);
+        self
     }
 
     /// Listens on `addr`, such as `0.0.0.0:7001`. Default: the node's own address among the members.
@@ -296,6 +309,14 @@ impl<E> Builder<E> {
             return Err(
                 "`found_alone` is for a node that lists only itself: turn it off".to_owned()
             );
+        }
+
+        let known = ClusterVersion::V1..=ClusterVersion::NEWEST;
+        if let Some(version) = self.options.version
+            && !known.contains(&version)
+        {
+            let newest = ClusterVersion::NEWEST.0;
+            return Err(format!("this release does not know {version}: choose 1 to {newest}"));
         }
 
         // A node has either a directory, or one storage for each group.

@@ -167,7 +167,7 @@ impl<E: ConsensusEngine> ClientService<E> {
                 }
                 reply
             }
-            Ok(reply) => reply,
+            Ok(reply) => reply.for_version(caller.version),
             // The replica has stopped, possibly after proposing the command.
             Err(_) if has_effect => Reply::Error(RequestError::OutcomeUnknown),
             Err(_) => Reply::Error(RequestError::NotLeader(None)),

@@ -18,7 +18,10 @@ use tokio::{
 };
 use wal::directory::ClusterFile;
 
-use crate::message::{Reply, Request};
+use crate::{
+    message::{Reply, Request},
+    production::version,
+};
 
 /// The interval at which a new node checks whom it is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -159,7 +162,9 @@ impl<Q, R> Startup<Q, R> {
         let identity = &self.book.identity;
         let is_new = identity.cluster().is_none();
         if is_new && let Some(parent) = &self.parent {
-            self.set_cluster(net::learn_cluster(&*self.network, identity, parent).await)?;
+            let (id, version) = net::learn_cluster(&*self.network, identity, parent).await;
+            version::raise(identity, &self.files, version).map_err(io::Error::other)?;
+            self.set_cluster(id)?;
         }
 
         let check = async {

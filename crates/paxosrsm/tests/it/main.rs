@@ -31,6 +31,7 @@ mod other_group;
 mod server;
 mod service;
 mod slow_service;
+mod versions;
 
 // Recorded traces and byte formats
 mod golden;

@@ -41,7 +41,7 @@ impl Service for Tally {
 /// The network and the disks of a group that the nodes 1 to 3 found.
 pub(super) struct Group {
     pub(super) network: Arc<dyn Network>,
-    disks: BTreeMap<u16, SimDisk>,
+    pub(super) disks: BTreeMap<u16, SimDisk>,
 }
 
 pub(super) fn members(ids: impl IntoIterator<Item = u16>) -> NodeAddrs {

@@ -430,7 +430,11 @@ fn repeated_join_updates_only_addresses() {
 
 /// Returns whether a server accepts the command without a session.
 fn is_accepted(sender: Option<NodeId>, command: Command) -> bool {
-    let caller = net::Caller { node: sender, role: net::Role::Node };
+    let caller = net::Caller {
+        node: sender,
+        role: net::Role::Node,
+        version: paxosrsm::ClusterVersion::NEWEST,
+    };
     let command = sessions::Command::Idempotent(command);
     sessions::Sessions::<ShardMaster>::validate_command(caller, &command).is_ok()
 }

@@ -531,7 +531,7 @@ fn wrapper_cannot_delete_a_locked_key() {
     let mut group = group_with_all_shards(4);
     exec(&mut group, id(1, 1), on_each_key(&["0locked", "0free"], Op::Put(b("v"))));
     group.apply(prepare_command(id(2, 1), on_each_key(&["0locked"], Op::Get), &[0, 1]));
-    group.delete_if_unlocked(b"0locked");
-    group.delete_if_unlocked(b"0free");
+    group.write_if_unlocked(b"0locked", &table::Write::Delete);
+    group.write_if_unlocked(b"0free", &table::Write::Delete);
     assert_eq!((value(&group, "0locked"), value(&group, "0free")), (Some(b("v")), None));
 }

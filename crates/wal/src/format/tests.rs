@@ -63,7 +63,7 @@ fn disk_format_matches_golden_bytes() {
     init(&disk, id, node, &Config::small()).unwrap();
     golden.add("identity", &read_file(&disk, "identity").unwrap());
     let opened = DiskIdentity::open(&disk, node).unwrap();
-    assert_eq!(opened, DiskIdentity { disk: id, node, incarnation: 1 });
+    assert_eq!(opened, DiskIdentity { incarnation: 1, ..DiskIdentity::new(id, node) });
     golden.add("identity, opened", &read_file(&disk, "identity").unwrap());
 
     let cluster = Arc::new(ClusterFile::open(Arc::new(disk.clone()), node, id).unwrap());

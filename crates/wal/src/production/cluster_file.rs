@@ -92,6 +92,12 @@ impl ClusterFile {
         Ok(Some(Self { disk, identity, contents: Mutex::new(Some(contents)) }))
     }
 
+    /// Returns the replica's directory.
+    #[must_use]
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
     /// Returns the cluster id, once it is saved.
     #[must_use]
     pub fn id(&self) -> Option<ClusterId> {

@@ -2,10 +2,14 @@
 //!
 //! Only [`init`](crate::init) creates it. A node whose disk was wiped therefore fails to start,
 //! instead of voting without its earlier promises.
+//!
+//! The file's version stands for the whole directory, and rises with the [`ClusterVersion`]. An older
+//! release thus refuses the directory before it meets a record that it cannot read.
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::RangeInclusive;
 
-use protocol::{DiskId, NodeId};
+use protocol::{ClusterVersion, DiskId, NodeId};
 
 use crate::disk::read_file;
 use crate::format::{FIRST_SEGMENT, MAX_COUNTER, segment_number};
@@ -16,8 +20,15 @@ use crate::{Disk, OpenError};
 pub const IDENTITY_FILE: &str = "identity";
 
 pub(crate) const MAGIC: [u8; 8] = *b"SYNODIDN";
-pub(crate) const VERSION: u32 = 4;
+/// The file's version is the cluster version plus this.
+const VERSION_OFFSET: u32 = 3;
+pub(crate) const VERSIONS: RangeInclusive<u32> =
+    file_version(ClusterVersion::V1)..=file_version(ClusterVersion::NEWEST);
 const ENCODED_LEN: usize = 40;
+
+const fn file_version(version: ClusterVersion) -> u32 {
+    version.0 as u32 + VERSION_OFFSET
+}
 
 /// Draws the id for a new data directory from the operating system's randomness.
 #[must_use]
@@ -34,9 +45,16 @@ pub struct DiskIdentity {
     pub node: NodeId,
     /// Number of times the directory was opened. Each open increments it durably.
     pub incarnation: u64,
+    /// The newest formats that the directory may hold.
+    pub version: ClusterVersion,
 }
 
 impl DiskIdentity {
+    /// Returns the identity of a directory that has never been opened.
+    pub(crate) fn new(disk: DiskId, node: NodeId) -> Self {
+        Self { disk, node, incarnation: 0, version: ClusterVersion::V1 }
+    }
+
     pub(crate) fn describe(&self) -> String {
         format!("node {} on disk {}", self.node, self.disk)
     }
@@ -50,7 +68,7 @@ impl DiskIdentity {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_LEN);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
+        bytes.extend_from_slice(&file_version(self.version).to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&self.disk.0.to_le_bytes());
         bytes.extend_from_slice(&u64::from(self.node.0).to_le_bytes());
@@ -62,7 +80,7 @@ impl DiskIdentity {
         bytes
     }
 
-    fn decode(bytes: &[u8], dir: String) -> Result<Self, OpenError> {
+    pub(crate) fn decode(bytes: &[u8], dir: String) -> Result<Self, OpenError> {
         let corrupt = |reason: &str| OpenError::CorruptIdentity {
             dir: dir.clone(),
             reason: reason.to_owned(),
@@ -71,12 +89,12 @@ impl DiskIdentity {
             return Err(corrupt("wrong magic bytes"));
         }
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
-        if version != VERSION {
+        if !VERSIONS.contains(&version) {
             return Err(OpenError::UnknownVersion {
                 dir,
                 file: IDENTITY_FILE.to_owned(),
                 found: version,
-                supported: VERSION,
+                supported: *VERSIONS.end(),
             });
         }
 
@@ -97,7 +115,8 @@ impl DiskIdentity {
         if incarnation > MAX_COUNTER {
             return Err(corrupt("incarnation out of range"));
         }
-        Ok(Self { disk: DiskId(u64_at(16)), node: NodeId(node), incarnation })
+        let version = ClusterVersion((version - VERSION_OFFSET) as u16);
+        Ok(Self { disk: DiskId(u64_at(16)), node: NodeId(node), incarnation, version })
     }
 
     /// Reads the identity without modifying the disk.

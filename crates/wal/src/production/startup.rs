@@ -36,7 +36,7 @@ pub fn init(
         }
     }
 
-    let identity = DiskIdentity { disk: id, node, incarnation: 0 };
+    let identity = DiskIdentity::new(id, node);
     recovery::create_first_segment(disk, &identity, config)
         .and_then(|()| write_atomically(disk, IDENTITY_FILE, &identity.encode()))
         .map_err(OpenError::io(&dir, "create the node"))?;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::{assert_matches, fs};
 
-use protocol::{ClusterId, Gid, NodeId};
-use wal::directory::{ClusterFile, DiskIdentity};
+use protocol::{ClusterId, ClusterVersion, Gid, NodeId};
+use wal::directory::{ClusterFile, DiskIdentity, IDENTITY_FILE, raise_version, read_file};
 use wal::{
     Config, Disk, FileLog, NodeStorage, OpenError, RealDisk, SimDisk, init, init_dir, verify_dir,
 };
@@ -134,6 +134,37 @@ fn every_open_durably_increments_incarnation() {
         disk.crash(seed);
         assert_eq!(DiskIdentity::peek(&disk).unwrap().incarnation, last);
     }
+}
+
+/// Returns the number by which release 0.1 decides whether it may open the directory. It takes only 4.
+fn file_version(disk: &SimDisk) -> u8 {
+    read_file(disk, IDENTITY_FILE).unwrap()[8]
+}
+
+#[test]
+fn raised_version_survives_crashes_and_starts_and_never_falls() {
+    let disk = SimDisk::new();
+    init_sim(&disk, inline_config());
+    let before = DiskIdentity::open(&disk, NODE).unwrap();
+    assert_eq!((before.version, file_version(&disk)), (ClusterVersion::V1, 4));
+
+    assert_eq!(raise_version(&disk, NODE, ClusterVersion::V2).unwrap(), ClusterVersion::V2);
+    disk.crash(1);
+    assert_eq!(raise_version(&disk, NODE, ClusterVersion::V1).unwrap(), ClusterVersion::V2);
+    let incarnation = before.incarnation + 1;
+    let expected = DiskIdentity { version: ClusterVersion::V2, incarnation, ..before };
+    assert_eq!(DiskIdentity::open(&disk, NODE).unwrap(), expected);
+    assert_eq!(file_version(&disk), 5);
+}
+
+#[test]
+fn directory_of_another_log_gets_an_identity_only_when_it_is_raised() {
+    let disk = SimDisk::new();
+    assert_eq!(raise_version(&disk, NODE, ClusterVersion::V1).unwrap(), ClusterVersion::V1);
+    assert_eq!(disk.list().unwrap(), [""; 0]);
+
+    raise_version(&disk, NODE, ClusterVersion::V2).unwrap();
+    assert_eq!(file_version(&disk), 5);
 }
 
 #[test]

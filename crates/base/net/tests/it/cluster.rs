@@ -8,7 +8,7 @@ use net::{
     handshake::{ConnectionRefusal, HandshakeError, Hello, INFO_SERVICE},
     learn_cluster,
 };
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::time::timeout;
 
 use crate::echo_service::{self, Request, SERVER};
@@ -87,7 +87,22 @@ async fn node_says_why_it_waits_until_the_nodes_of_its_parent_agree() {
     let text = refusal(&network, Identity::client().hello("echo")).await.unwrap().to_string();
     assert!(text.contains("waits for the echo service at n1:1 (its nodes disagree)"), "{text}");
     other.shutdown().await.unwrap();
-    assert_eq!(timeout(LONG, learn_cluster(&network, &node, &parent)).await, Ok(OWN));
+    assert_eq!(
+        timeout(LONG, learn_cluster(&network, &node, &parent)).await,
+        Ok((OWN, ClusterVersion::V1))
+    );
+}
+
+#[virtual_time::test]
+async fn new_node_learns_the_highest_version_of_its_parent() {
+    let network = MemoryNetwork::new();
+    let _first = serve(&network, &Identity::fixed(OWN, NodeId(1))).await;
+    let second = serve(&network, &Identity::fixed(OWN, NodeId(2))).await;
+    second.identity.raise_version(ClusterVersion::V2);
+
+    let parent = Parent { service: "echo", addrs: addrs(&[1, 2]) };
+    let learned = learn_cluster(&network, &Identity::server(None, ME), &parent).await;
+    assert_eq!(learned, (OWN, ClusterVersion::V2));
 }
 
 /// Connecting takes two round trips of 3 s each.
@@ -99,7 +114,10 @@ async fn cluster_id_is_learned_although_connecting_takes_seconds() {
     let _parent = serve(&network, &Identity::fixed(OWN, NodeId(1))).await;
     let parent = Parent { service: INFO_SERVICE, addrs: addrs(&[1]) };
     let node = Identity::server(None, ME);
-    assert_eq!(timeout(LONG, learn_cluster(&network, &node, &parent)).await, Ok(OWN));
+    assert_eq!(
+        timeout(LONG, learn_cluster(&network, &node, &parent)).await,
+        Ok((OWN, ClusterVersion::V1))
+    );
 }
 
 #[virtual_time::test]

@@ -25,6 +25,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         cluster: Some(ClusterId(u64::MAX)),
         node: Some(NodeId(3)),
         service: "paxos".to_owned(),
+        versions: VERSIONS,
     };
     let accepted = encode_reply(Ok(node_info())).await;
     for (name, hello) in [("hello of a client", client), ("hello of a node", node)] {

@@ -3,11 +3,11 @@
 use std::{assert_matches, sync::Arc, time::Duration};
 
 use net::{
-    Addr, Connection, ConnectionLimits, MemoryNetwork, Network, PeerStatus, Server,
+    Addr, Connection, ConnectionLimits, MemoryNetwork, Network, PeerStatus, PeerTransport, Server,
     handshake::{self, ConnectionRefusal, HandshakeError, Hello, VersionRange},
     limits::{HANDSHAKE_TIMEOUT, MAX_SERVICE_NAME},
 };
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::echo_service::{self, CLUSTER, CountersExt, Request, SERVER};
@@ -93,7 +93,7 @@ async fn server_reports_its_version_on_mismatch() {
     let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x62\x00\x63\x00\x03abc").await;
     let mut header = [0; 12];
     stream.read_exact(&mut header).await.unwrap();
-    assert_eq!(&header, b"SYNODnet\x00\x01\x00\x01");
+    assert_eq!(&header, b"SYNODnet\x00\x01\x00\x02");
     server.wait_for_count("refused_version", 1).await;
 }
 
@@ -107,7 +107,7 @@ async fn client_reports_server_version_on_mismatch() {
     accepted.write_all(b"SYNODnet\x00\x62\x00\x63\x00\x01?").await.unwrap();
     let refusal =
         expect_refusal(handshake::client_handshake(&mut stream, &echo_service::hello()).await);
-    assert!(refusal.to_string().contains("wire version 98-99 and this program 1:"), "{refusal}");
+    assert!(refusal.to_string().contains("wire version 98-99 and this program 1-2:"), "{refusal}");
 }
 
 #[test]
@@ -136,6 +136,67 @@ async fn server_and_client_accept_a_wider_range() {
     let mut stream = tokio::io::join(&reply[..], Vec::new());
     let info = handshake::client_handshake(&mut stream, &echo_service::hello()).await;
     assert_eq!(info.unwrap().node, SERVER);
+}
+
+/// The wire versions of release 0.1.
+const OLD: VersionRange = VersionRange { oldest: 1, newest: 1 };
+
+#[tokio::test]
+async fn raised_server_refuses_an_old_node_and_serves_an_old_client() {
+    let network = MemoryNetwork::new();
+    let server = start_server(&network).await;
+    let old_node = Hello { versions: OLD, ..echo_service::hello() };
+    let old_client = Hello { node: None, ..old_node.clone() };
+    assert_eq!(try_handshake(&network, &server, &old_node).await.unwrap(), SERVER);
+
+    server.identity.raise_version(ClusterVersion::V2);
+    let expected = VersionRange { oldest: 2, newest: 2 };
+    let refusal = expect_refusal(try_handshake(&network, &server, &old_node).await);
+    assert_eq!(refusal, ConnectionRefusal::WrongVersion { expected });
+    for admitted in [old_client, echo_service::hello()] {
+        assert_eq!(try_handshake(&network, &server, &admitted).await.unwrap(), SERVER);
+    }
+}
+
+#[tokio::test]
+async fn raised_node_does_not_call_an_old_server() {
+    let node = net::Identity::fixed(ClusterId(CLUSTER), NodeId(2));
+    let mut accepted = Vec::new();
+    let info = handshake::NodeInfo { versions: OLD, ..Default::default() };
+    handshake::write_reply(&mut accepted, Ok(info)).await.unwrap();
+    let call = async || {
+        let mut stream = tokio::io::join(&accepted[..], Vec::new());
+        handshake::client_handshake(&mut stream, &node.hello("echo")).await
+    };
+    call().await.unwrap();
+
+    node.raise_version(ClusterVersion::V2);
+    assert_eq!(expect_refusal(call().await), ConnectionRefusal::WrongVersion { expected: OLD });
+}
+
+#[tokio::test]
+async fn open_connection_gets_the_version_that_the_server_turns_on() {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let tell_version = |caller: net::Caller, (): ()| std::future::ready(Ok(caller.version));
+    let limits = net::ConnectionLimits::CLIENT;
+    let service = net::RpcService::with_roles(limits, |()| net::Role::Client, tell_version);
+    let server = Server::new(net::Identity::fixed(ClusterId(CLUSTER), SERVER))
+        .mount("version", service)
+        .start(network.listen(&Addr::any()).await.unwrap());
+    let config = net::PeersConfig {
+        identity: net::Identity::client(),
+        service: "version".to_owned(),
+        addrs: [(SERVER, server.addr.clone())].into(),
+        limits,
+        call_timeout: |()| Duration::from_secs(60),
+        seed: 1,
+    };
+    let client = net::Peers::<(), ClusterVersion>::new(network, config);
+    assert_eq!(client.call(SERVER, ()).await.unwrap(), ClusterVersion::V1);
+
+    server.identity.raise_version(ClusterVersion::V2);
+    assert_eq!(client.call(SERVER, ()).await.unwrap(), ClusterVersion::V2);
+    server.wait_for_count("accepted", 1).await;
 }
 
 #[tokio::test]

@@ -49,7 +49,7 @@ impl<P: Lower> Store<P> {
 
     fn delete(&mut self, keys: Vec<Bytes>) {
         for key in &keys {
-            self.participant.borrow_mut().delete_if_unlocked(key);
+            self.participant.borrow_mut().write_if_unlocked(key, &Write::Delete);
         }
     }
 

@@ -200,8 +200,12 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
     let replica = Replica::new(Config::new(me), consensus, restored);
     let mut leader = Driver::new(DurableCore::new(me, replica, Lsn(0)));
-    let from_client =
-        |request| Request::Unvalidated(Caller { node: None, role: Role::Admin }, request);
+    let from_client = |request| {
+        Request::Unvalidated(
+            Caller { node: None, role: Role::Admin, version: paxosrsm::ClusterVersion::NEWEST },
+            request,
+        )
+    };
     let client_command =
         |bytes| from_client(ClientRequest { is_command: true, bytes, membership: None });
     let client_query =

@@ -21,9 +21,11 @@ use simulator::b;
 
 use crate::fixture::{Harness, Leader, commit, freeze, write};
 
-const PEER: Caller = Caller { node: Some(NodeId(1)), role: Role::Node };
+const PEER: Caller =
+    Caller { node: Some(NodeId(1)), role: Role::Node, version: paxosrsm::ClusterVersion::NEWEST };
 /// A client on a network without TLS.
-const CLIENT: Caller = Caller { node: None, role: Role::Node };
+const CLIENT: Caller =
+    Caller { node: None, role: Role::Node, version: paxosrsm::ClusterVersion::NEWEST };
 
 /// Sends a request to a leader. Checks that an invalid one takes no log entry.
 fn send(caller: Caller, request: ClientRequest) -> Result<(), InvalidRequest> {

@@ -419,7 +419,7 @@ impl Findings {
 
     fn to_text(&self) -> String {
         let log = &self.log;
-        let DiskIdentity { node, disk, incarnation } = log.identity;
+        let DiskIdentity { node, disk, incarnation, .. } = log.identity;
         let mut lines = vec![
             format!("node {} on disk {disk}, incarnation {incarnation}", node.0),
             format!("segments: {} in use, {} spare", log.segments, log.unused_segments),

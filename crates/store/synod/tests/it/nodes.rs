@@ -236,8 +236,13 @@ async fn run_node_with_faulty_shutdown(hangs: bool) {
         Err(std::io::Error::other("no space"))
     }));
 
-    let server =
-        net::RunningNode { handle: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
+    let server = net::RunningNode {
+        handle: (),
+        addr: net::Addr::any(),
+        identity: net::Identity::client(),
+        counters: Arc::default(),
+        tasks,
+    };
     let node = NodeFlags { data: Some("data/1".into()), ..NodeFlags::default() };
     let error = node.run_until_signal(1, server, Format::Plain).await.unwrap_err();
     error.report();
