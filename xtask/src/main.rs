@@ -27,6 +27,7 @@ mod test_all;
 mod test_layer;
 mod tidy;
 mod tree;
+mod upgrade;
 
 use std::{
     fs,
@@ -118,6 +119,8 @@ enum Command {
     Figures,
     /// Build and check the registry packages of `cluster` and the crates below it. Publish nothing.
     Package,
+    /// Check against the last release, from git: upgrade its running nodes, and build its programs.
+    Upgrade(upgrade::Options),
     /// Format the code and apply clippy's suggestions.
     Fix,
     /// Rewrite golden files with the current output of the tests. Review each changed line.
@@ -259,6 +262,7 @@ fn run(command: Command) -> Result<bool> {
         Command::Book => book::run(&workspace).map(|()| true),
         Command::Figures => figures::run(&workspace),
         Command::Package => package::run(&workspace),
+        Command::Upgrade(options) => upgrade::run(&workspace, &options),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),
         Command::Soak { hours, crates } => {
