@@ -60,7 +60,7 @@ impl<R> From<Reply<R>> for AttemptResult {
         match reply {
             Reply::Done(done) => Self::Done { bytes: done.bytes, leader_hint: done.leader_hint },
             Reply::Error(error) => Self::Error(error),
-            Reply::BusyBecause(_) => Self::Error(RequestError::Busy),
+            Reply::Unavailable(_) => Self::Error(RequestError::Busy),
             Reply::Members(members) => Self::Members(members),
             _ => Self::NoReply,
         }

@@ -16,7 +16,7 @@ use crate::{
     Members, StateMachine,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     consensus::{Level, RequestError, Role, Slot},
-    message::{BusyCause, ClientRequest, Never, NodeStatus, Reply, Request},
+    message::{ClientRequest, Never, NodeStatus, Reply, Request, Unavailable},
     production::notice::log_notice,
     snapshot::Digest,
 };
@@ -399,9 +399,10 @@ impl<V> Connections<V> {
                 retries.set_cause(to, format!("{to} is busy ({causes})"));
                 AttemptResult::Error(RequestError::Busy)
             }
-            Ok(Reply::BusyBecause(BusyCause(cause))) => {
-                retries.set_cause(to, cause);
-                AttemptResult::Error(RequestError::Busy)
+            Ok(Reply::Unavailable(Unavailable(cause))) => {
+                // As after a denial, the clerk gives up, and `retries` has the reason.
+                retries.set_unavailable(cause);
+                AttemptResult::Error(RequestError::Malformed)
             }
             Ok(reply) => reply.into(),
             Err(CallError::NotConnected(_)) => AttemptResult::Unreachable,

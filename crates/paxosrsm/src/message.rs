@@ -225,8 +225,8 @@ pub enum Reply<R> {
     Membership(Arc<Membership>),
     /// The reply to [`Request::GetReadIndex`].
     ReadIndex(ReadIndex),
-    /// Like [`RequestError::Busy`], with the cause. Since cluster version 2.
-    BusyBecause(BusyCause),
+    /// Not applied, and a prompt retry will not help. Since cluster version 2.
+    Unavailable(Unavailable),
     /// Local: the reply to [`Request::LocalRead`].
     #[serde(skip)]
     LocalResult(LocalResult),
@@ -239,7 +239,7 @@ impl<R> Reply<R> {
     /// Returns this reply as a caller of `version` can decode it.
     pub(crate) fn for_version(self, version: ClusterVersion) -> Self {
         match self {
-            Self::BusyBecause(_) if version < ClusterVersion::V2 => Self::Error(RequestError::Busy),
+            Self::Unavailable(_) if version < ClusterVersion::V2 => Self::Error(RequestError::Busy),
             reply => reply,
         }
     }
@@ -258,10 +258,10 @@ impl<R> From<InvalidRequest> for Reply<R> {
     }
 }
 
-/// The cause for which a [scheduler](crate::scheduler::Action::RejectBecause) has rejected a request.
+/// The cause for which a scheduler has [refused](crate::scheduler::Action::Refuse) a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BusyCause(pub String);
-impl Immediate for BusyCause {
+pub struct Unavailable(pub String);
+impl Immediate for Unavailable {
     const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";
 }
 
@@ -494,7 +494,7 @@ impl_from!(
     Request::PeerHashes(PeerHashes),
     Request::GetReadIndex(GetReadIndex),
     Reply::ReadIndex(ReadIndex),
-    Reply::BusyBecause(BusyCause),
+    Reply::Unavailable(Unavailable),
     Reply::LocalResult(LocalResult),
     Reply::Done(ClientReply),
     Reply::Error(RequestError),

@@ -77,7 +77,7 @@ pub fn into_result<R>(reply: Reply<R>) -> Result<ClientReply, RequestError> {
     match reply {
         Reply::Done(done) => Ok(done),
         Reply::Error(error) => Err(error),
-        Reply::BusyBecause(_) => Err(RequestError::Busy),
+        Reply::Unavailable(_) => Err(RequestError::Busy),
         _ => Err(RequestError::OutcomeUnknown),
     }
 }

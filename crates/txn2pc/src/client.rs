@@ -370,6 +370,7 @@ impl Client {
         match reason {
             AbortReason::TooLarge => Error::TooLarge,
             AbortReason::NoSpace(node) => shardkv::Error::NoSpace(node).into(),
+            AbortReason::Unavailable(cause) => shardkv::Error::Unavailable(cause).into(),
             AbortReason::Unreachable(shard) => {
                 let owner = self.store.map().map(|map| map.owner(shard)).unwrap_or_default();
                 let cause =

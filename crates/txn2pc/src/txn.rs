@@ -292,6 +292,9 @@ pub enum AbortReason {
     /// The group of this shard did not answer. Either it never got the transaction, or that writes nothing.
     #[error("the group of {0} did not answer")]
     Unreachable(shardkv::ShardId),
+    /// A group has refused its part for this cause. Only the client knows this reason; no group logs it.
+    #[error("{0}")]
+    Unavailable(String),
 }
 
 impl AbortReason {

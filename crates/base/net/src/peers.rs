@@ -273,7 +273,9 @@ impl ConnectionPool {
             CallError::Remote(text) if text.starts_with(REPLY_TOO_LARGE) => {
                 retries.is_reply_too_large = true;
             }
-            CallError::Denied(denied) => retries.denied = Some(*denied),
+            CallError::Denied(denied) => {
+                retries.refusal = Some(crate::ClientError::Denied(*denied))
+            }
             _ => {}
         }
 

@@ -177,6 +177,9 @@ pub enum ClientError<R = !> {
     /// Not applied: the role of the client's certificate does not allow the request.
     #[error("not applied: {0}")]
     Denied(Denied),
+    /// Not applied: the service refuses such requests until its operator acts. The string says why.
+    #[error("not applied: {0}")]
+    Unavailable(String),
     /// Not applied, for a reason that is specific to the service.
     #[error(transparent)]
     Refused(#[from] R),
@@ -195,6 +198,7 @@ impl<R> ClientError<R> {
             Self::NoTime => ClientError::NoTime,
             Self::ReplyTooLarge => ClientError::ReplyTooLarge,
             Self::Denied(denied) => ClientError::Denied(denied),
+            Self::Unavailable(cause) => ClientError::Unavailable(cause),
             Self::Malformed | Self::Refused(_) => ClientError::Malformed,
         }
     }
@@ -208,8 +212,8 @@ pub struct Retries {
     pub(crate) timeouts: u32,
     /// The cause of the latest failure at each server.
     pub(crate) causes: BTreeMap<NodeId, String>,
-    /// Set once a server has refused an attempt for the caller's role.
-    pub(crate) denied: Option<Denied>,
+    /// Set once a server has refused an attempt for the caller's role, or as unavailable.
+    pub(crate) refusal: Option<ClientError>,
     /// Whether a server has executed an attempt, and its reply did not fit a frame.
     pub is_reply_too_large: bool,
 }
@@ -228,7 +232,7 @@ impl Retries {
             deadline,
             timeouts: 0,
             causes: BTreeMap::new(),
-            denied: None,
+            refusal: None,
             is_reply_too_large: false,
         }
     }
@@ -258,10 +262,15 @@ impl Retries {
         self.causes.values().cloned().collect::<Vec<_>>().join("; ")
     }
 
-    /// Returns the error for an operation that a server has refused as not allowed or not valid.
+    /// Records that the service is [unavailable](ClientError::Unavailable) for this `cause`.
+    pub fn set_unavailable(&mut self, cause: String) {
+        self.refusal = Some(ClientError::Unavailable(cause));
+    }
+
+    /// Returns the error for an operation that a server has refused for good.
     #[must_use]
     pub fn refusal<R>(&self) -> ClientError<R> {
-        self.denied.map_or(ClientError::Malformed, ClientError::Denied)
+        self.refusal.clone().map_or(ClientError::Malformed, ClientError::widen)
     }
 
     /// Returns the error for an operation that makes no further attempt.

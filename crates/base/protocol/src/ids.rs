@@ -79,6 +79,12 @@ impl ClusterVersion {
     pub const NEWEST: Self = Self::V2;
 }
 
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::V1
+    }
+}
+
 crate::display_newtype!(ClusterVersion, "cluster version {}");
 
 /// Monotonic time in nanoseconds. The driver chooses the origin, usually its own start.

@@ -67,7 +67,7 @@ impl<C: Consensus> Replica<C> {
             }
             Reply::Membership(membership) => fx.reply(responder, membership.into()),
             Reply::Error(error) => fx.reply_immediately(responder, error),
-            Reply::BusyBecause(cause) => fx.reply_immediately(responder, cause),
+            Reply::Unavailable(cause) => fx.reply_immediately(responder, cause),
             _ => fx.reply_immediately(responder, RequestError::OutcomeUnknown),
         }
     }

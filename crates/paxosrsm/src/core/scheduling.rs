@@ -11,7 +11,7 @@ use protocol::{Effects, Time};
 use super::{Replica, backlog::MAX_RESULT_BYTES, forwarding::OLD_LEADER_GRACE};
 use crate::{
     consensus::{Consensus, RequestError},
-    message::{BusyCause, ClientReply, LocalResult, Output},
+    message::{ClientReply, LocalResult, Output, Unavailable},
     scheduler::{Action, Now, Pending},
 };
 
@@ -67,10 +67,10 @@ impl<C: Consensus> Replica<C> {
                     fx.reply_immediately(responder, ClientReply::local(result));
                 }
             }
-            Action::RejectBecause(request, cause) if self.is_leader() && !request.is_local => {
-                fx.reply_immediately(request.responder, BusyCause(cause.to_owned()));
+            Action::Refuse(request, cause) if self.is_leader() && !request.is_local => {
+                fx.reply_immediately(request.responder, Unavailable(cause.to_owned()));
             }
-            Action::Reject(request) | Action::RejectBecause(request, _) => {
+            Action::Reject(request) | Action::Refuse(request, _) => {
                 let error = if self.is_leader() {
                     RequestError::Busy
                 } else {

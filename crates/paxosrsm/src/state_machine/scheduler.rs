@@ -183,8 +183,8 @@ pub enum Action {
     Reply(Pending, Bytes),
     /// Tell the client to try again: with `Busy`, or with `NotLeader` if this replica does not lead.
     Reject(Pending),
-    /// Like `Reject`, and the client's error names this cause if its time runs out.
-    RejectBecause(Pending, &'static str),
+    /// Tell the client to give up, for this cause. A client of release 0.1 gets `Busy`.
+    Refuse(Pending, &'static str),
     /// Send this message to [another task](crate::message::Output::Notification) of this process.
     Notify(Bytes),
 }

@@ -253,7 +253,7 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         Reply::Error(RequestError::Refused(ChangeError::Outdated { current: 3 })),
         Reply::Membership(membership()),
         Reply::ReadIndex(paxosrsm::message::ReadIndex(upto)),
-        Reply::BusyBecause(paxosrsm::message::BusyCause("why".to_owned())),
+        Reply::Unavailable(paxosrsm::message::Unavailable("why".to_owned())),
     ];
 
     let (name_of, names) = simulator::variants!(Reply<u8>:
@@ -273,7 +273,7 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         "digest reply" => Reply::Digest(_),
         "members reply" => Reply::Members(_),
         "read index" => Reply::ReadIndex(_),
-        "busy because" => Reply::BusyBecause(_),
+        "unavailable" => Reply::Unavailable(_),
         "local" => Reply::LocalResult(_) | Reply::Denied(_),
     );
     golden.add_messages(&replies, (name_of, &names[..names.len() - 1]));

@@ -1,4 +1,4 @@
-//! The operator's client: shows a cluster, and removes nodes.
+//! The operator's client: shows a cluster, removes nodes, and finalizes an upgrade.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use futures_util::{
 };
 use net::{Addr, CallError, Identity, Network, deadline_after, limits::FIRST_CALL_TIMEOUT};
 use paxosrsm::survivor::{SurvivorError, check_name};
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
@@ -151,6 +151,45 @@ impl Admin {
         self.change_removal(|| Request::CancelRemoval(node)).await
     }
 
+    /// Turns the [newest cluster version](ClusterVersion::NEWEST) on, unless it is on. From then on no node
+    /// can go back to an older release. Returns once the nodes that answer use the version; the others
+    /// follow when they return.
+    ///
+    /// # Errors
+    ///
+    /// If a node has not run a release with that version, the registry has no leader, or the caller is no admin.
+    pub async fn finalize_upgrade(&mut self) -> Result<(), AdminError> {
+        let version = ClusterVersion::NEWEST;
+        let deadline = deadline_after(self.timeout);
+        loop {
+            // A node reports its build a moment after its start, so a refusal waits for the deadline too.
+            self.overview().await;
+            let lacking = self.registry.nodes_lacking(version);
+            let mut result = Err(AdminError::NotUpgraded(lacking.clone()));
+
+            if lacking.is_empty() {
+                result = Err(AdminError::NoLeader);
+                let mut is_any_behind = false;
+                for reply in self.tell_all_nodes(|| Request::Finalize(version)).await {
+                    match reply {
+                        Ok(Reply::Noted) => result = Ok(()),
+                        Ok(_) => is_any_behind = true,
+                        Err(CallError::Denied(denied)) => return Err(AdminError::Denied(denied)),
+                        Err(_) => {}
+                    }
+                }
+                if result.is_ok() && !is_any_behind {
+                    return result;
+                }
+            }
+
+            if Instant::now() >= deadline {
+                return result;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Runs `restore`, and meanwhile lets the groups take data beyond their quota and their memory for data.
     ///
     /// A full group has passed one of these limits by a few percent, so its backup would not fit without
@@ -174,10 +213,10 @@ impl Admin {
         result
     }
 
-    /// Sends a request to each node, and ignores the replies.
-    async fn tell_all_nodes(&self, request: impl Fn() -> Request) {
+    /// Sends a request to each node.
+    async fn tell_all_nodes(&self, request: impl Fn() -> Request) -> Vec<Result<Reply, CallError>> {
         let call = |node: &NodeId| self.connections.call(&self.registry, *node, request());
-        join_all(self.registry.nodes.keys().map(call)).await;
+        join_all(self.registry.nodes.keys().map(call)).await
     }
 
     async fn change_removal(&mut self, request: impl Fn() -> Request) -> Result<(), AdminError> {

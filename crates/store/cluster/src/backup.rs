@@ -50,11 +50,10 @@
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
-use bytes::Bytes;
+pub use datastore::Put;
 use datastore::{BackupSummary, MAX_KEY, MAX_VALUE, Timestamp};
 use lockmgr::Token;
 use protocol::{ClusterId, codec};
-use serde::{Deserialize, Serialize};
 
 /// The first bytes of every backup.
 pub const MAGIC: &[u8; 8] = b"SYNODBAK";
@@ -63,17 +62,6 @@ pub const FORMAT_VERSION: u32 = 1;
 /// Enough for the largest key and value, their lengths and a deadline.
 const MAX_RECORD_BYTES: u64 = (MAX_KEY + MAX_VALUE + 64) as u64;
 const BUFFER_BYTES: usize = 256 << 10;
-
-/// A key with what is stored under it. Each record after the header holds one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Put {
-    /// The key.
-    pub key: Bytes,
-    /// The key's value.
-    pub value: Bytes,
-    /// The time at which the key expires, or `None` if it never does.
-    pub deadline: Option<Timestamp>,
-}
 
 /// The origin of a backup.
 #[derive(Clone, Copy, Debug)]

@@ -14,8 +14,7 @@ use futures_util::future::select_ok;
 use lockmgr::{LockerOptions, Session};
 use net::{Addr, Network, TcpNetwork, random_nonce};
 use protocol::ClusterId;
-use shardkv::{GroupQuery, Query};
-use txn2pc::Txn;
+use txn2pc::{Query, Txn, layer::ShardRequest};
 
 use crate::{AdminError, discover, registry::FIRST_SET};
 
@@ -112,11 +111,11 @@ impl Client {
         self
     }
 
-    /// Waits until the leader of any group has answered this client. Reads no key.
+    /// Waits until the leader of any group has served a read of no keys to this client.
     ///
     /// # Errors
     ///
-    /// If none has within `time_limit`.
+    /// If none has within `time_limit`, or if all refuse their clients, as during a restore.
     pub async fn reaches_a_group(&self, time_limit: Duration) -> Result<(), Error> {
         let mut store = self.store.shardkv().clone();
         store.timeout = time_limit;
@@ -129,8 +128,8 @@ impl Client {
 
         // The map may be from before the first join. Asking for a group that it lacks renews it.
         let gids: BTreeSet<_> = map.groups.keys().copied().chain([FIRST_SET]).collect();
-        let ask =
-            |gid| Box::pin(store.request(GroupQuery { gid, query: Query::TopLayer }, deadline));
+        let read = |gid| ShardRequest::GroupQuery(gid, Query::Read(Vec::new()));
+        let ask = |gid| Box::pin(store.request(read(gid), deadline));
         select_ok(gids.into_iter().map(ask)).await?;
         Ok(())
     }

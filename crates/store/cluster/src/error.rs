@@ -3,10 +3,10 @@
 use std::io;
 
 use paxosrsm::{consensus::UndecodableCommand, survivor::SurvivorError};
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 use wal::OpenError;
 
-use crate::planner::RemovalRefusal;
+use crate::planner::{RemovalRefusal, name_nodes};
 
 /// The reason why a [`Node`](crate::Node) has not started, or has stopped.
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +95,7 @@ pub enum AdminError {
     /// No address leads to a node of a cluster. The text has the cause for each address.
     #[error("not applied: cannot reach a node of a cluster at {0}")]
     Unreachable(String),
-    /// The registry has no leader. A removal may have begun, and can be repeated.
+    /// The registry has no leader. The request may have taken effect, and can be repeated.
     #[error(
         "no leader of the registry answers: do what `synod status` says, and repeat the command"
     )]
@@ -106,6 +106,14 @@ pub enum AdminError {
     /// The node cannot be removed now.
     #[error("not applied: {0}")]
     Refused(#[from] RemovalRefusal),
+    /// These nodes have not run a release that knows the newest cluster version.
+    #[error(
+        "not applied: {} last ran a release without {}: restart each with the new binary, or remove \
+         it with `synod node remove`",
+        name_nodes(.0.iter().copied()),
+        ClusterVersion::NEWEST
+    )]
+    NotUpgraded(Vec<NodeId>),
 }
 
 /// The reason why a [recovery](crate::recovery) has failed. Only [`Unfinished`](Self::Unfinished) has

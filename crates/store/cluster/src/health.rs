@@ -18,6 +18,7 @@ mod whole_store;
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
+use datastore::RESTORE_UNFINISHED;
 use net::{Addr, CallError};
 use paxos::{Membership, PeerHealth};
 use paxosrsm::{
@@ -25,7 +26,7 @@ use paxosrsm::{
     memory::{MemoryUse, Overhead},
     message::{NodeStatus, ReplicaStatus},
 };
-use protocol::{ClusterId, DiskHealth, Gid, NodeId};
+use protocol::{ClusterId, ClusterVersion, DiskHealth, Gid, NodeId};
 use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
@@ -85,6 +86,17 @@ pub struct Report {
     pub idle: Vec<IdleNode>,
     /// The further failures that a cluster survives. `None` for a single layer.
     pub tolerance: Option<Tolerance>,
+    /// The versions of a cluster. `None` for a single layer.
+    pub versions: Option<Versions>,
+}
+
+/// How far the upgrade of a cluster has come.
+#[derive(Clone, Copy, Debug)]
+pub struct Versions {
+    /// The version that is turned on.
+    pub cluster: ClusterVersion,
+    /// The newest version that all nodes know.
+    pub ready: ClusterVersion,
 }
 
 impl Report {
@@ -102,6 +114,7 @@ impl Report {
             not_reached: Vec::new(),
             idle: Vec::new(),
             tolerance: None,
+            versions: None,
         }
     }
 
@@ -163,7 +176,8 @@ pub enum HealthLevel {
     Degraded,
     /// Some or all requests fail.
     NotServing,
-    /// The replicas have different states, a group has lost its data, or a node is out of space.
+    /// The replicas have different states, a group has lost its data, a node is out of space, or a restore
+    /// has not finished.
     Alarm,
 }
 
@@ -804,6 +818,8 @@ pub struct ShardCounts {
     pub without_space: usize,
     /// One of these shards.
     pub example_without_space: Option<ShardId>,
+    /// The shards that a restore has closed.
+    pub closed: usize,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
     pub moving: Option<usize>,
 }
@@ -812,6 +828,10 @@ impl ShardCounts {
     /// Returns the problems of the shards that have a group.
     fn findings(self) -> Vec<Health> {
         let mut findings = Vec::new();
+        if self.closed > 0 {
+            findings.push(Health::new(HealthLevel::Alarm, RESTORE_UNFINISHED.to_owned()));
+        }
+
         if self.stuck > 0 {
             let hint = "check that the groups can reach the shardmaster and each other";
             let text = format!("no group serves {} of the shards: {hint}", self.stuck);

@@ -90,7 +90,7 @@ pub use lockmgr;
 pub use message::SERVICE;
 pub use net;
 pub use node::Node;
-pub use protocol::ClusterId;
+pub use protocol::{ClusterId, ClusterVersion};
 pub use txn2pc::{self, Txn};
 
 /// What [`Client::watch`] takes and returns.

@@ -13,7 +13,7 @@ use net::{
     handshake::{ConnectionRefusal, HandshakeError},
     limits::FIRST_CALL_TIMEOUT,
 };
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -64,6 +64,8 @@ pub enum Request {
     Reach(BTreeSet<NodeId>),
     /// Tests that a message of several packets arrives. The bytes have no meaning.
     Padded(Bytes),
+    /// Asks the node to turn this version on in the whole cluster. It is noted once the node itself uses it.
+    Finalize(ClusterVersion),
 }
 
 impl Request {
@@ -76,7 +78,10 @@ impl Request {
             | Self::Remarks
             | Self::Unreached
             | Self::Reach(_) => Role::Client,
-            Self::Remove(_) | Self::CancelRemoval(_) | Self::Restoring { .. } => Role::Admin,
+            Self::Remove(_)
+            | Self::CancelRemoval(_)
+            | Self::Restoring { .. }
+            | Self::Finalize(_) => Role::Admin,
             Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) | Self::Padded(_) => {
                 Role::Node
             }
@@ -123,7 +128,10 @@ pub(crate) fn connect(
     addrs: BTreeMap<NodeId, Addr>,
 ) -> Peers<Request, Reply> {
     let call_timeout = |request: &Request| match request {
-        Request::Register(_) | Request::Remove(_) | Request::CancelRemoval(_) => CHANGE_TIMEOUT,
+        Request::Register(_)
+        | Request::Remove(_)
+        | Request::CancelRemoval(_)
+        | Request::Finalize(_) => CHANGE_TIMEOUT,
         // The node makes calls of its own.
         Request::Unreached => 2 * CALL_TIMEOUT,
         Request::Reach(_) => FIRST_CALL_TIMEOUT + CALL_TIMEOUT,

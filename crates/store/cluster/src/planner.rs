@@ -463,6 +463,7 @@ impl fmt::Display for Step {
                 Change::Admit(gid) => write!(f, "{gid} has its voters"),
                 Change::Drain(gid) => write!(f, "gave up {gid}"),
                 Change::Drop(gid) => write!(f, "dissolved {gid}"),
+                Change::Finalize(version) => write!(f, "turned {version} on"),
                 Change::Found(_)
                 | Change::Register(_)
                 | Change::Move { .. }

@@ -21,7 +21,7 @@ use protocol::{ClusterId, DiskHealth, Gid, NodeId};
 use tokio::time::timeout;
 
 use crate::{
-    Client,
+    Client, Error,
     connections::{Connections, RETRY_INTERVAL, ask_node},
     founding::Description,
     health::GroupStatus,
@@ -323,6 +323,11 @@ impl Replica {
 
 /// Returns why `client`, with what it knows of the cluster, reaches no group.
 pub async fn client_obstacle(client: &Client) -> Option<String> {
-    let error = client.reaches_a_group(FIRST_CALL_TIMEOUT).await.err()?;
-    Some(format!("it reaches no group: {}", error.to_string().trim_start_matches("not applied: ")))
+    match client.reaches_a_group(FIRST_CALL_TIMEOUT).await.err()? {
+        Error::Store(shardkv::Error::Unavailable(cause)) => Some(cause),
+        error => {
+            let error = error.to_string();
+            Some(format!("it reaches no group: {}", error.trim_start_matches("not applied: ")))
+        }
+    }
 }

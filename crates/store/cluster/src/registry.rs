@@ -9,6 +9,9 @@
 //! ```
 //!
 //! `Stay` undoes `Leave` and `Drain`. Only `Retire` and `Drop` are final.
+//!
+//! The registry also has the [cluster version](Registry::cluster_version). Nodes report the wire versions
+//! that their builds support. Once all support a newer one, `Finalize` takes the older ones away.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -17,9 +20,9 @@ use std::{
     fmt,
 };
 
-use net::handshake::{VERSIONS, VersionRange};
+use net::handshake::VersionRange;
 use paxosrsm::{RequestError, Service};
-use protocol::{ClusterId, DiskId, Gid, NodeId};
+use protocol::{ClusterId, ClusterVersion, DiskId, Gid, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The set that also holds the registry, the shardmaster and the lock service. It never drains.
@@ -74,14 +77,12 @@ pub struct NodeEntry {
     pub build: Build,
 }
 
-/// The program that a node runs. The default is this one.
-///
-/// A later release reads it to learn whether all nodes know its new commands.
+/// The program that a node runs. The default is this one, in a cluster of version 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The release, such as `0.1.0`.
     pub version: String,
-    /// The wire versions that it supports.
+    /// The wire versions that it offers to other nodes: from the cluster version to the newest that it knows.
     pub wire: VersionRange,
 }
 
@@ -170,6 +171,9 @@ pub enum Change {
     Displace(NodeId),
     /// Sets the build of a node, after an upgrade or a downgrade.
     Report(NodeId, Build),
+    /// Raises the cluster version. A node of release 0.1 cannot decode this, so submit it only if
+    /// [all nodes are ready](Registry::ready_version).
+    Finalize(ClusterVersion),
 }
 
 /// A [`Change`], and the version to which it applies.
@@ -257,6 +261,7 @@ impl Registry {
                 require(entry.is_valid())?;
             }
             Change::Report(node, build) => {
+                require(build.cluster_version() >= self.cluster_version())?;
                 let entry = self.entry_mut(node)?;
                 entry.build = build;
                 require(entry.is_valid())?;
@@ -297,6 +302,12 @@ impl Registry {
                 require(set.phase == Phase::Draining)?;
                 self.dropped.insert(gid);
             }
+            Change::Finalize(version) => {
+                require((self.cluster_version()..=self.ready_version()).contains(&version))?;
+                for entry in self.nodes.values_mut() {
+                    entry.build.wire.oldest = version.0;
+                }
+            }
         }
         Ok(())
     }
@@ -304,6 +315,7 @@ impl Registry {
     /// Adds a node, unless its disk is known.
     fn register(&mut self, entry: NodeEntry) -> Result<(), Refusal> {
         require(entry.is_valid() && !entry.is_leaving)?;
+        require(entry.build.cluster_version() >= self.cluster_version())?;
         if self.node_with(entry.disk).is_some() {
             return Ok(());
         }
@@ -410,6 +422,28 @@ impl Registry {
         self
     }
 
+    /// Returns the newest formats that the nodes may use. It is a part of their builds, and no field of
+    /// its own, so that a client of release 0.1 can still decode the registry.
+    #[must_use]
+    pub fn cluster_version(&self) -> ClusterVersion {
+        let versions = self.nodes.values().map(|entry| entry.build.cluster_version());
+        versions.max().unwrap_or(ClusterVersion::V1)
+    }
+
+    /// Returns the newest version that all nodes have reported to know, also spares and nodes that are down.
+    #[must_use]
+    pub fn ready_version(&self) -> ClusterVersion {
+        let versions = self.nodes.values().map(|entry| ClusterVersion(entry.build.wire.newest));
+        versions.min().unwrap_or(ClusterVersion::V1)
+    }
+
+    /// Returns the nodes whose last reported build does not know `version`.
+    #[must_use]
+    pub fn nodes_lacking(&self, version: ClusterVersion) -> Vec<NodeId> {
+        let lacking = self.nodes.iter().filter(|(_, entry)| entry.build.wire.newest < version.0);
+        lacking.map(|(node, _)| *node).collect()
+    }
+
     /// Returns the node that has this disk.
     #[must_use]
     pub fn node_with(&self, disk: DiskId) -> Option<NodeId> {
@@ -494,9 +528,21 @@ impl NodeEntry {
     }
 }
 
+impl Build {
+    /// Returns this program, as a node of a cluster of `version`.
+    #[must_use]
+    pub fn at(version: ClusterVersion) -> Self {
+        Self { version: env!("CARGO_PKG_VERSION").to_owned(), wire: VersionRange::since(version) }
+    }
+
+    fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion(self.wire.oldest).max(ClusterVersion::V1)
+    }
+}
+
 impl Default for Build {
     fn default() -> Self {
-        Self { version: env!("CARGO_PKG_VERSION").to_owned(), wire: VERSIONS }
+        Self::at(ClusterVersion::V1)
     }
 }
 

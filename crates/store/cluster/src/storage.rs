@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeSet, fs, io, path::PathBuf, sync::Arc};
 
-use protocol::{DiskId, Gid, NodeId, record};
+use protocol::{ClusterVersion, DiskId, Gid, NodeId, record};
 use serde::{Deserialize, Serialize};
 use wal::{Disk, NodeStorage, OpenError, RealDisk};
 
@@ -28,8 +28,9 @@ pub const SERVICE_FILE: &str = "service";
 const DISK_ID_FILE: &str = "disk-id";
 /// The first bytes of a node's file.
 const MAGIC: &[u8] = b"SYNODNOD";
-/// The format version of a node's file, and so of its whole directory.
-pub const FORMAT_VERSION: u32 = 1;
+/// The newest format version of a node's file, and so of its whole directory. It equals the cluster
+/// version, so an older release refuses the directory once that version has risen.
+pub const FORMAT_VERSION: u32 = ClusterVersion::NEWEST.0 as u32;
 /// The full size of a log segment of the groups that hold no keys. It keeps their disk reserve small.
 const SMALL_SEGMENT_BYTES: u64 = 2 << 20;
 
@@ -106,6 +107,9 @@ pub struct NodeFile {
     pub replicas: BTreeSet<GroupId>,
     /// The newest registry that the node has acted on.
     pub registry: Registry,
+    /// The highest cluster version that a registry of this node has had. It is the file's format version.
+    #[serde(skip)]
+    pub version: ClusterVersion,
 }
 
 impl NodeFile {
@@ -124,7 +128,7 @@ impl NodeFile {
         let rest = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
         let (version, rest) = rest.ok_or_else(corrupt)?;
         let found = u32::from_le_bytes(*version);
-        if found != FORMAT_VERSION {
+        if !(1..=FORMAT_VERSION).contains(&found) {
             let file = NODE_FILE.to_owned();
             let supported = FORMAT_VERSION;
             return Err(OpenError::UnknownVersion { dir, file, found, supported }.into());
@@ -134,7 +138,8 @@ impl NodeFile {
         if u32::from_le_bytes(*checksum) != crc32c::crc32c(body) {
             return Err(corrupt());
         }
-        record::decode(body).map_err(|_| corrupt())
+        let file = record::decode(body).map_err(|_| corrupt())?;
+        Ok(Self { version: ClusterVersion(found as u16), ..file })
     }
 
     /// Returns the bytes of the file: `"SYNODNOD" version:u32 checksum:u32 record`. The integers are
@@ -143,7 +148,8 @@ impl NodeFile {
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         record::encode(self, &mut body);
-        [MAGIC, &FORMAT_VERSION.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
+        let version = u32::from(self.version.0);
+        [MAGIC, &version.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod backup;
 mod expiry;
+mod restore;
 mod scan;
 pub(crate) mod watch;
 
@@ -14,6 +15,7 @@ use shardkv::{ShardId, layer::Request};
 
 use crate::{Command, Connections, Error, KeyRange, Response, Version, request::ShardCommand};
 pub use backup::Backup;
+pub use restore::{Restore, RestoreError, RestoreRefusal};
 
 /// The pause before shards that were not where they were expected are asked for again.
 const REGROUP_DELAY: Duration = Duration::from_millis(2);
@@ -101,12 +103,21 @@ impl Client {
             |shards: Vec<_>| ShardCommand { shards: shards.clone(), command: command(shards) };
         let on_reply = |asked: &[ShardId], reply| {
             let Response::LastVersions(served) = reply else { return None };
-            versions.extend(served);
-            Some(asked.iter().copied().filter(|shard| !versions.contains_key(shard)).collect())
+            Some(add_served(&mut versions, served, asked))
         };
         ask_owners(self.shardkv(), shards, request, on_reply).await?;
         Ok(versions)
     }
+}
+
+/// Adds what a group has said of the shards that it serves, and returns the others of `asked`.
+fn add_served<T>(
+    all: &mut BTreeMap<ShardId, T>,
+    served: Vec<(ShardId, T)>,
+    asked: &[ShardId],
+) -> Vec<ShardId> {
+    all.extend(served);
+    asked.iter().copied().filter(|shard| !all.contains_key(shard)).collect()
 }
 
 /// Sends `request` to the owners of `shards` until each shard has been served once.

@@ -10,7 +10,10 @@ use table::{Page, Scan, Timestamp, Version};
 use txn2pc::TxnId;
 
 use crate::{
-    store::backup::{BackupCommand, BackupQuery, BackupReply},
+    store::{
+        backup::{BackupCommand, BackupQuery, BackupReply},
+        restore::{Mark, RestoreCommand},
+    },
     watch::{Changes, ChangesQuery},
 };
 
@@ -35,6 +38,8 @@ pub enum Command {
     /// Deletes those of these keys that have expired, because reads wait for them. Only the leader
     /// proposes it, after a tick.
     DeleteExpired(Vec<Bytes>),
+    /// A step of a restore. Since cluster version 2.
+    Restore(RestoreCommand),
     /// A command of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Command),
@@ -54,8 +59,11 @@ pub enum Response {
     LastVersions(Vec<(ShardId, Version)>),
     /// The reply to a step of a backup.
     Backup(BackupReply),
-    /// Not applied: the group is paused for a backup. The leader passes this on as `Busy`.
+    /// Not applied: the group is paused for a backup, or closed for a restore. The leader passes this on
+    /// as `Busy`.
     Paused,
+    /// The marks of those of a restore's shards that this group serves.
+    Marks(Vec<(ShardId, Mark)>),
     /// The response to a command of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Response),
@@ -71,6 +79,8 @@ pub enum Query {
     Changes(ChangesQuery),
     /// A read for a backup.
     Backup(BackupQuery),
+    /// Reads how far a restore has come in these shards. Since cluster version 2.
+    Marks(Vec<ShardId>),
     /// A query of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Query),
@@ -90,6 +100,10 @@ pub enum QueryResult {
     WrongGroup(WrongGroup),
     /// This prepared transaction holds a write lock on the start key of a scan. The leader waits for it.
     Blocked(TxnId),
+    /// The marks of those of the query's shards that this group serves.
+    Marks(Vec<(ShardId, Mark)>),
+    /// The group is closed for a restore. The leader refuses the query.
+    Closed,
     /// The result of a query of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::QueryResult),
@@ -102,6 +116,7 @@ impl Command {
         match self {
             Self::StartWatch(shards) => is_shard_list(shards),
             Self::SkipVersions(shards, to) => is_shard_list(shards) && *to < Version::SKIP_LIMIT,
+            Self::Restore(command) => is_shard_list(&command.shards) && command.has_valid_puts(),
             Self::Tick(_) | Self::DeleteExpired(_) | Self::Shrink(_) => true,
             Self::Backup(_) | Self::Txn2pc(_) => true,
         }
@@ -115,6 +130,7 @@ impl Query {
         match self {
             Self::Scan(shards, scan) => is_shard_list(shards) && scan.range.is_within_limits(),
             Self::Changes(query) => is_shard_list(&query.after) && query.range.is_within_limits(),
+            Self::Marks(shards) => is_shard_list(shards),
             Self::Backup(_) | Self::Txn2pc(_) => true,
         }
     }

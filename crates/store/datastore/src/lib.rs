@@ -28,6 +28,7 @@
 //!   that it has fallen behind. A transaction makes one change for each key that it writes.
 //! - **Consistent backups.** A [`Backup`] is the whole store at one moment, with each transaction
 //!   wholly or not at all.
+//! - **No half of a restore.** From the start of a [`Restore`] until its end, the store refuses other clients.
 //!
 //! # Assumptions
 //!
@@ -54,19 +55,24 @@ pub mod watch;
 
 pub use backup::{BackupError, BackupSummary};
 pub use client::{
-    Backup, Client, Limits,
+    Backup, Client, Limits, Restore, RestoreError, RestoreRefusal,
     watch::{Watch, WatchError},
 };
 pub use command::{Command, LAYER, Query, QueryResult, Response};
 pub use shardkv::{Error, Expect};
-pub use store::{Store, backup::MAX_PAUSE, watch::MAX_HISTORY_BYTES};
+pub use store::{
+    Store,
+    backup::MAX_PAUSE,
+    restore::{Mark, Put, RESTORE_UNFINISHED, RestoreId, RestorePhase},
+    watch::MAX_HISTORY_BYTES,
+};
 pub use table::{
     Change, Entry, Expiry, KeyRange, MAX_KEY, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_VALUE, Page,
     Projection, Scan, Timestamp, Version, Write, entry_bytes,
 };
 pub use txn2pc::Connections;
 
-/// What only tests and tools need: the leader's scheduler, and the steps of a backup.
+/// What only tests and tools need: the leader's scheduler, and the steps of a backup and of a restore.
 pub mod internals {
     pub use crate::backup::{BackupDriver, BackupFailed, BackupRequest};
     pub use crate::request::{ShardCommand, ShardQuery};
@@ -75,5 +81,8 @@ pub mod internals {
         BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, ShardCopy,
     };
     pub use crate::store::expiry::MAX_KEYS_PER_TICK;
+    pub use crate::store::restore::{
+        MAX_KEYS_PER_CLEAR, MAX_KEYS_PER_WRITE, RestoreCommand, RestoreStep,
+    };
     pub use crate::store::scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler};
 }

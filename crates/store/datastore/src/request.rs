@@ -1,4 +1,4 @@
-//! Tells the clerk of `shardkv` how to route and repeat the requests of listings, watches and backups.
+//! Tells the clerk of `shardkv` how to route and repeat the requests of listings, watches, backups and restores.
 
 use bytes::Bytes;
 use paxosrsm::Codec;

@@ -1,12 +1,14 @@
 //! The state machine of a group: it wraps a [`Participant`], and passes the lower layers' requests down.
 //!
-//! On the way down it adds three rules. Nothing changes while a backup has paused the group. A write
-//! first deletes those of its keys that have expired. And the histories stay within their budget.
+//! On the way down it adds four rules. Nothing changes while a backup has paused the group. No client is
+//! served until a restore has finished. A write first deletes those of its keys that have expired. And the
+//! histories stay within their budget.
 
 #![deny(clippy::disallowed_methods)]
 
 pub(crate) mod backup;
 pub(crate) mod expiry;
+pub(crate) mod restore;
 mod scan;
 pub(crate) mod scheduler;
 pub(crate) mod watch;
@@ -15,11 +17,11 @@ use std::{borrow::BorrowMut, fmt::Debug};
 
 use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
-    LazySnapshot,
+    ClusterVersion, LazySnapshot,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
     memory::{Overhead, Space},
-    state_machine::{InvalidRequest, read_serde},
+    state_machine::{InvalidRequest, read},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use shardkv::{Gid, Group, ShardId, layer::TableUpdate};
@@ -30,6 +32,8 @@ use crate::{Command, LAYER, Query, QueryResult, Response, store::scheduler::Stor
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
 const SNAPSHOT_VERSION: u8 = 0x23;
+/// The format of a snapshot that ends with the marks of restores. Only cluster version 2 has any.
+const SNAPSHOT_VERSION_WITH_MARKS: u8 = 0x24;
 
 /// The state machine of one replica group of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,9 @@ pub struct Store<P = Participant> {
     now: Option<Timestamp>,
     history_budget: watch::HistoryBudget,
     pub(crate) backup: backup::BackupState,
+    /// A snapshot has this after the other fields, so that a state without it keeps the older format.
+    #[serde(skip)]
+    restore: restore::RestoreState,
 }
 
 /// The state machine below a [`Store`]: a [`Participant`], or a test's wrapper of one.
@@ -66,6 +73,7 @@ impl<P: Lower> StateMachine for Store<P> {
 
     fn apply(&mut self, command: Command) -> Response {
         let response = match command {
+            _ if self.is_closed_to_command(&command) => return Response::Paused,
             Command::Backup(command) => return Response::Backup(self.apply_backup(command)),
             _ if self.is_paused() => return Response::Paused,
             _ if !command.is_within_limits() => return Response::Refused,
@@ -83,6 +91,7 @@ impl<P: Lower> StateMachine for Store<P> {
                 self.participant.apply(txn2pc::Command::Shrink(max_bytes));
                 Response::Ok
             }
+            Command::Restore(command) => self.apply_restore(command),
             Command::Txn2pc(command) => self.pass_down(command).into(),
         };
         self.trim_histories();
@@ -91,10 +100,15 @@ impl<P: Lower> StateMachine for Store<P> {
 
     fn query(&self, query: Query) -> QueryResult {
         match query {
+            _ if self.is_closed_to_query(&query) => QueryResult::Closed,
             Query::Scan(shards, scan) => self.scan(&shards, scan),
             Query::Changes(query) => self.changes(&query),
             Query::Backup(query) => QueryResult::Backup(self.query_backup(query)),
-            Query::Txn2pc(query) => self.participant.query(query).into(),
+            Query::Marks(shards) => match self.group().wrong_group_for_all(&shards) {
+                Some(hints) => QueryResult::WrongGroup(hints),
+                None => QueryResult::Marks(self.marks(&shards)),
+            },
+            Query::Txn2pc(query) => self.query_below(query).into(),
         }
     }
 
@@ -104,6 +118,10 @@ impl<P: Lower> StateMachine for Store<P> {
         match command {
             Command::StartWatch(_) => {}
             Command::SkipVersions(..) | Command::Backup(_) => caller.require(Role::Admin)?,
+            Command::Restore(_) => {
+                require_version(caller, ClusterVersion::V2)?;
+                caller.require(Role::Admin)?;
+            }
             Command::Tick(_) | Command::DeleteExpired(_) | Command::Shrink(_) => {
                 caller.require(Role::Node)?;
                 return Err(Malformed.into());
@@ -120,6 +138,7 @@ impl<P: Lower> StateMachine for Store<P> {
         match query {
             Query::Scan(..) | Query::Changes(_) => {}
             Query::Backup(_) => caller.require(Role::Admin)?,
+            Query::Marks(_) => require_version(caller, ClusterVersion::V2)?,
             Query::Txn2pc(query) => P::validate_query(caller, query)?,
         }
         if !query.is_within_limits() {
@@ -137,15 +156,21 @@ impl<P: Lower> StateMachine for Store<P> {
         matches!(query, Query::Txn2pc(query) if P::allows_stale_read(query))
     }
 
-    /// This layer's own commands add only histories, which shrink when space runs short.
     fn needed_space(&self, command: &Command) -> Space {
-        let Command::Txn2pc(command) = command else { return Space::None };
-        self.participant.needed_space(command)
+        match command {
+            Command::Txn2pc(command) => self.participant.needed_space(command),
+            Command::Restore(command) if !command.puts().is_empty() => Space::Headroom,
+            // The other commands add only marks, and histories, which shrink when space runs short.
+            _ => Space::None,
+        }
     }
 
     fn growth_bytes(&self, command: &Command) -> usize {
-        let Command::Txn2pc(command) = command else { return 0 };
-        self.participant.growth_bytes(command)
+        match command {
+            Command::Txn2pc(command) => self.participant.growth_bytes(command),
+            Command::Restore(command) => command.puts().len() * restore::STORED_KEY_BYTES,
+            _ => 0,
+        }
     }
 
     /// Writes wait while a backup has paused the group.
@@ -188,12 +213,32 @@ impl<P: Lower> StateMachine for Store<P> {
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
+        if self.restore == restore::RestoreState::default() {
+            LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
+        } else {
+            let state = (self.clone(), self.restore.clone());
+            LazySnapshot::from_serde(SNAPSHOT_VERSION_WITH_MARKS, state)
+        }
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        read_serde(SNAPSHOT_VERSION, input)
+        match read(input)? {
+            SNAPSHOT_VERSION => read(input),
+            SNAPSHOT_VERSION_WITH_MARKS => {
+                let (store, restore) = read(input)?;
+                Some(Self { restore, ..store })
+            }
+            _ => None,
+        }
     }
+}
+
+/// Refuses a request of `version` as a node of an older release would, until that version is turned on.
+fn require_version(caller: Caller, version: ClusterVersion) -> Result<(), InvalidRequest> {
+    if caller.version < version {
+        return Err(Malformed.into());
+    }
+    Ok(())
 }
 
 impl Store {
@@ -218,6 +263,7 @@ impl<P: Lower> Store<P> {
             now: None,
             history_budget: watch::HistoryBudget::default(),
             backup: backup::BackupState::default(),
+            restore: restore::RestoreState::default(),
         }
     }
 
@@ -240,7 +286,7 @@ impl<P: Lower> Store<P> {
 
     /// Applies a command of a lower layer, after deleting those of its keys that have expired.
     fn pass_down(&mut self, command: txn2pc::Command) -> txn2pc::Response {
-        use txn2pc::Command::{Exec, Prepare};
+        use txn2pc::Command::{Exec, Prepare, Shardkv};
         if let Exec { leader_time, body, .. } | Prepare { leader_time, body, .. } = &command {
             self.now = leader_time.or(self.now);
             self.delete_expired_keys(body.keys());
@@ -248,9 +294,11 @@ impl<P: Lower> Store<P> {
         self.delete_expired_keys(command.written_key());
 
         let incoming = command.incoming_shard().filter(|shard| !self.group().is_serving(*shard));
+        let mark = restore::mark_in(&command);
+        let is_of_migrator = matches!(command, Shardkv(shardkv::Command::Migrator(_)));
         let response = self.participant.apply(command);
 
-        // If the command has completed a shard, the shard brings its history and its deadlines along.
+        // If the command has completed a shard, the shard brings its history, its deadlines and its mark along.
         if let Some(shard) = incoming
             && let Some(arrived) = self.participant.borrow().group().serving(shard)
         {
@@ -259,8 +307,25 @@ impl<P: Lower> Store<P> {
                 // The last time that this group has logged may be from a wrong clock, long ago.
                 self.now = Some(Timestamp::default());
             }
+            self.receive_mark(shard, mark);
+        }
+        if is_of_migrator {
+            self.update_is_closed();
         }
         response
+    }
+
+    /// Evaluates a query of a lower layer, and adds the mark of a shard that leaves.
+    fn query_below(&self, query: txn2pc::Query) -> txn2pc::QueryResult {
+        let txn2pc::Query::Shardkv(shardkv::Query::Chunk { shard, .. }) = query else {
+            return self.participant.query(query);
+        };
+
+        let mut result = self.participant.query(query);
+        if let txn2pc::QueryResult::Shardkv(shardkv::QueryResult::Chunk(chunk)) = &mut result {
+            self.send_mark(shard, chunk);
+        }
+        result
     }
 
     /// Updates those of `shards` that are served here, and returns their last versions.

@@ -5,7 +5,8 @@
 
 use std::{pin::pin, sync::Mutex, time::Duration};
 
-use cluster::Client;
+use cluster::{Client, Error};
+use net::ClientError::Unavailable;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -55,11 +56,12 @@ impl CutOff {
     }
 }
 
-/// Returns once any group has answered.
+/// Returns once any group has answered, even with a refusal.
 async fn wait_for_a_group<'a>(client: impl Fn() -> Option<&'a Client>) {
     loop {
         if let Some(client) = client()
-            && client.reaches_a_group(CHECK_TIMEOUT).await.is_ok()
+            && let Ok(()) | Err(Error::Store(Unavailable(_))) =
+                client.reaches_a_group(CHECK_TIMEOUT).await
         {
             return;
         }

@@ -10,6 +10,7 @@ use crate::{
     commands::{
         backup::{self, BackupFlags},
         cert::{self, CertCommand},
+        finalize_upgrade,
         kv::KvCommand,
         load::{self, LoadFlags},
         lock::{self, LockFlags},
@@ -139,6 +140,9 @@ pub(crate) enum CliCommand {
     /// Write a backup into a new store.
     #[command(after_help = restore::HELP)]
     Restore(RestoreFlags),
+    /// Turn this release's formats on, once all nodes run it.
+    #[command(after_help = finalize_upgrade::HELP)]
+    FinalizeUpgrade(ClientFlags),
     /// Create the certificates for TLS.
     #[command(subcommand, after_help = cert::HELP)]
     Cert(CertCommand),

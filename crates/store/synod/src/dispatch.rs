@@ -12,7 +12,8 @@ use crate::{
     arguments,
     cli::{self, Cli, CliCommand},
     commands::{
-        backup, cert, kv, load, lock, node, restore, serve, shard, shell, start, status,
+        backup, cert, finalize_upgrade, kv, load, lock, node, restore, serve, shard, shell, start,
+        status,
         testing::{
             bench, chaos,
             check::{self, CheckCommand},
@@ -121,6 +122,7 @@ fn dispatch(matches: &ArgMatches, parts: &Parts, runtime: &Runtime) -> Result<()
         CliCommand::Wal(flags) => wal::run(&flags, format),
         CliCommand::Backup(flags) => block_on(pin!(backup::run(&flags, format))),
         CliCommand::Restore(flags) => block_on(pin!(restore::run(&flags, format))),
+        CliCommand::FinalizeUpgrade(flags) => block_on(pin!(finalize_upgrade::run(&flags, format))),
         CliCommand::Cert(command) => cert::run(&command, cli.certs.as_deref(), format),
         CliCommand::User(command) => user::run(command, format),
         CliCommand::Check(flags) => match flags.command {

@@ -165,6 +165,12 @@ impl From<BackupError> for CliError {
     }
 }
 
+impl From<datastore::RestoreError> for CliError {
+    fn from(error: datastore::RestoreError) -> Self {
+        from_store_error(&error)
+    }
+}
+
 impl From<WatchEnded> for CliError {
     fn from(ended: WatchEnded) -> Self {
         let message = match ended {
@@ -225,7 +231,7 @@ impl From<cluster::AdminError> for CliError {
             E::Unreachable(_) => Exit::Environment,
             E::NoLeader => Exit::Unknown,
             E::Refused(RemovalRefusal::NoSuchNode(_)) => Exit::NotFound,
-            E::Refused(_) | E::Denied(_) => Exit::Refused,
+            E::Refused(_) | E::Denied(_) | E::NotUpgraded(_) => Exit::Refused,
         };
         Self::new(exit, error)
     }

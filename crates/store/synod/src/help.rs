@@ -12,7 +12,7 @@ const MAX_WIDTH: usize = 100;
 const GROUPS: [(&str, &str); 6] = [
     ("Run", "start serve"),
     ("Keys", "put get delete append cas mget mset scan expire ttl watch txn load lock shell"),
-    ("Operate", "node shard backup restore cert user"),
+    ("Operate", "node shard backup restore finalize-upgrade cert user"),
     ("Inspect", "status wal"),
     ("Test", "demo chaos bench check"),
     ("Other", "completions version"),
@@ -40,7 +40,7 @@ pub(crate) fn lay_out(root: Command) -> Command {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             let aliases: String =
                 command.get_visible_aliases().map(|alias| format!(" (also: {alias})")).collect();
-            list += &format!("  {:<13}{about}{aliases}\n", command.get_name());
+            list += &format!("  {:<18}{about}{aliases}\n", command.get_name());
         }
     }
 

@@ -101,6 +101,7 @@ impl Client {
             Ok(reply) => RequestResult::OnlyReply(reply),
             Err(Error::Unreachable(_)) if attempts.was_turned_away => RequestResult::Busy,
             Err(Error::Unreachable(_)) => RequestResult::Unreachable,
+            Err(Error::Unavailable(cause)) => RequestResult::Unavailable(cause),
             Err(error) => to_request_result(Err(error)),
         }
     }

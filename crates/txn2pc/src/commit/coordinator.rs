@@ -304,6 +304,9 @@ impl Coordinator {
             RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
             RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(*node),
             RequestResult::Unreachable => self.abort_reason = AbortReason::Unreachable(shards[0]),
+            RequestResult::Unavailable(cause) => {
+                self.abort_reason = AbortReason::Unavailable(cause.clone());
+            }
             _ => {}
         }
     }
@@ -315,6 +318,7 @@ impl Coordinator {
             | RequestResult::Busy
             | RequestResult::TooLarge
             | RequestResult::NoSpace(_)
+            | RequestResult::Unavailable(_)
             | RequestResult::OnlyReply(ShardReply::Split) => self.reach.on_not_applied(shards),
             RequestResult::OnlyReply(ShardReply::Response(Response::Votes(votes))) => {
                 let mut moved = shards.to_vec();

@@ -125,4 +125,6 @@ pub enum RequestResult {
     TooLarge,
     /// Not applied: the given node of the group is out of space.
     NoSpace(protocol::NodeId),
+    /// Not applied: a leader has refused this `Exec` or `Prepare` for this cause.
+    Unavailable(String),
 }

@@ -196,12 +196,12 @@ fn first_segment_is_never_written_after_init() {
     let disk = SimDisk::new();
     init(&disk, DISK, NODE, &inline_config()).unwrap();
     let first = "wal-000000000001";
-    let initial = wal::directory::read_file(&disk, first).unwrap();
+    let initial = read_file(&disk, first).unwrap();
 
     let (mut log, _) = super::try_open_sim(&disk, inline_config()).unwrap();
     protocol::Log::append(&mut log, b"a vote");
     protocol::Log::submit(&mut log);
-    if let Ok(now) = wal::directory::read_file(&disk, first) {
+    if let Ok(now) = read_file(&disk, first) {
         assert_eq!(now, initial);
     }
 }
@@ -230,7 +230,7 @@ fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
     let create_cluster_file = |disk: &SimDisk| {
         init(disk, wal::random_disk_id(), NODE, &inline_config()).unwrap();
         open(disk).unwrap().cluster.save_id(ClusterId(7)).unwrap();
-        wal::directory::read_file(disk, "cluster").unwrap()
+        read_file(disk, "cluster").unwrap()
     };
     let own = SimDisk::new();
     let intact = create_cluster_file(&own);

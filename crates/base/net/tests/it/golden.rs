@@ -111,5 +111,11 @@ async fn encode_reply(result: Result<NodeInfo, ConnectionRefusal>) -> Vec<u8> {
 
 fn node_info() -> NodeInfo {
     let addrs = [(NodeId(3), "h:3".into())].into();
-    NodeInfo { node: NodeId(2), cluster: Some(ClusterId(7)), addrs, services: vec!["kv".into()] }
+    NodeInfo {
+        node: NodeId(2),
+        cluster: Some(ClusterId(7)),
+        addrs,
+        services: vec!["kv".into()],
+        versions: VERSIONS,
+    }
 }

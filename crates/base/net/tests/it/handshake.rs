@@ -178,7 +178,7 @@ async fn raised_node_does_not_call_an_old_server() {
 async fn open_connection_gets_the_version_that_the_server_turns_on() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let tell_version = |caller: net::Caller, (): ()| std::future::ready(Ok(caller.version));
-    let limits = net::ConnectionLimits::CLIENT;
+    let limits = ConnectionLimits::CLIENT;
     let service = net::RpcService::with_roles(limits, |()| net::Role::Client, tell_version);
     let server = Server::new(net::Identity::fixed(ClusterId(CLUSTER), SERVER))
         .mount("version", service)

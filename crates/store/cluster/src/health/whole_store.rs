@@ -8,17 +8,17 @@ use std::{
     time::Duration,
 };
 
-use protocol::{Gid, NodeId};
+use protocol::{ClusterVersion, Gid, NodeId};
 
 use super::{
     GroupStatus, Health, HealthLevel, IdleNode, MemberState, Report, ShardCounts, ShardView,
-    clocks, describe_working_keys,
+    Versions, clocks, describe_working_keys,
     outage::{Evidence, Outage},
 };
 use crate::{
     overview::{Contact, GroupReport, MAX_SILENCE, Overview},
     planner::{self, Notice, Severity, name_nodes},
-    registry::{GroupId, Phase},
+    registry::{GroupId, Phase, Registry},
     tolerance::{Tolerance, Voter, tolerance},
 };
 
@@ -85,6 +85,10 @@ impl Inspection {
             not_reached,
             idle: idle_nodes(view, &self.groups),
             tolerance: Some(tolerance),
+            versions: Some(Versions {
+                cluster: view.registry.cluster_version(),
+                ready: view.registry.ready_version(),
+            }),
             groups: self.groups.into_iter().map(|(id, group)| (Some(id), group)).collect(),
             shards: Some(self.shard_view),
         }
@@ -477,7 +481,7 @@ fn replica_finding(node: NodeId, state: MemberState) -> Option<Notice> {
 /// Returns advice about a cluster that works as intended.
 fn remarks(view: &Overview) -> Vec<Notice> {
     let registry = &view.registry;
-    let mut remarks = Vec::new();
+    let mut remarks: Vec<_> = upgrade_remark(registry).into_iter().collect();
 
     let is_small = registry.nodes.len() < registry.replicas && registry.missing_founders() == 0;
     if is_small && let Some(entry) = registry.nodes.values().next() {
@@ -503,4 +507,22 @@ fn remarks(view: &Overview) -> Vec<Notice> {
         }
     }
     remarks
+}
+
+/// Returns the next step of an upgrade, if some node knows a version that is not turned on.
+fn upgrade_remark(registry: &Registry) -> Option<Notice> {
+    let next = ClusterVersion(registry.cluster_version().0.saturating_add(1));
+    let lacking = registry.nodes_lacking(next);
+    if lacking.len() == registry.nodes.len() {
+        return None;
+    }
+
+    Some(Notice::remark(if lacking.is_empty() {
+        format!(
+            "all nodes are ready for {next}: once you will not go back to the older release, run \
+             `synod finalize-upgrade`"
+        )
+    } else {
+        format!("to finish the upgrade, restart {} with the new binary", name_nodes(lacking))
+    }))
 }

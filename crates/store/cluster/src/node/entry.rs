@@ -7,7 +7,7 @@ use net::{
     Addr, ConnectionLimits, Freshness, Identity, RpcService, Server,
     limits::{CONNECT_TIMEOUT, FIRST_CALL_TIMEOUT},
 };
-use protocol::{ClusterId, NodeId};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -19,7 +19,7 @@ use crate::{
     config::{DEFAULT_REPLICAS, is_loopback, is_wildcard},
     founding::{Answers, Decision, Description, decide},
     message::{Failure, NO_ID, Reply, Request, ask, describe, describe_all},
-    registry::{MAX_NAME_BYTES, NodeEntry, Registry},
+    registry::{Build, MAX_NAME_BYTES, NodeEntry, Registry},
     router::Router,
     storage::{DataDir, NodeFile},
 };
@@ -310,6 +310,7 @@ async fn get_id(
             (Decision::Found(founders), Some(entry)) => {
                 let replicas = config.replicas.unwrap_or(DEFAULT_REPLICAS);
                 let cluster = ClusterId(net::random_nonce());
+                let entry = NodeEntry { build: Build::at(ClusterVersion::NEWEST), ..entry };
                 let registry = Registry::founded(cluster, replicas, founders, entry.clone());
                 return Ok(new_file(NodeId(1), entry, registry));
             }
@@ -367,5 +368,12 @@ async fn register(
 }
 
 fn new_file(id: NodeId, entry: NodeEntry, registry: Registry) -> NodeFile {
-    NodeFile { id, disk: entry.disk, address: entry.address, replicas: BTreeSet::new(), registry }
+    NodeFile {
+        id,
+        disk: entry.disk,
+        address: entry.address,
+        replicas: BTreeSet::new(),
+        version: registry.cluster_version(),
+        registry,
+    }
 }

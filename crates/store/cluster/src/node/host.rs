@@ -11,7 +11,7 @@ use std::{
 
 use net::{Addr, Identity, budget::Budget};
 use paxosrsm::memory::MemoryLimit;
-use protocol::{DiskId, NodeId};
+use protocol::{ClusterVersion, DiskId, NodeId};
 use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, sleep},
@@ -86,6 +86,7 @@ struct FoundAddress {
 impl Host {
     pub(super) fn new(config: Config, router: Arc<Router>, instance: u64, file: &NodeFile) -> Self {
         let identity = Identity::fixed(file.registry.cluster, file.id);
+        identity.raise_version(file.version);
         Self {
             connections: Connections::new(&config.network, &identity),
             budget: config.memory.as_ref().map(MemoryLimit::budget).unwrap_or_default(),
@@ -120,8 +121,12 @@ impl Host {
         }
     }
 
-    /// Takes a registry if it is a newer one of this cluster.
+    /// Takes a registry if it is a newer one of this cluster, and this release knows its cluster version.
     pub(super) fn adopt(&self, other: &Registry) {
+        if other.cluster_version() > ClusterVersion::NEWEST {
+            return;
+        }
+
         let is_adopted = self.registry.send_if_modified(|own| {
             let is_newer = other.cluster == own.cluster && other.version > own.version;
             if is_newer {
@@ -269,7 +274,8 @@ impl Host {
     /// Returns the next change that this node's entry in `registry` needs.
     fn correction(&self, registry: &Registry) -> Option<Change> {
         let entry = registry.nodes.get(&self.id)?;
-        let build = Build::default();
+        // This node has the higher version if the registry was recovered from a copy that lacks the change.
+        let build = Build::at(registry.cluster_version().max(self.identity.version()));
         if entry.address != self.address || entry.zone != self.config.zone {
             Some(Change::Move {
                 node: self.id,

@@ -16,13 +16,14 @@ use paxosrsm::{
     Members, MultiPaxos, Server, consensus::LeftBehind, server::OpenError,
     wal::storage::NodeStorage,
 };
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 use shardmaster::{DEFAULT_SHARDS, ShardMaster};
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval},
 };
 use tokio_util::sync::CancellationToken;
+use wal::{Disk, directory::raise_version};
 
 use super::host::Host;
 use crate::{
@@ -52,6 +53,8 @@ struct Replica {
     server: RunningNode<Option<watch::Receiver<Members>>>,
     /// The addresses with which it was started.
     book: Registry,
+    /// Its subdirectory.
+    disk: Arc<dyn Disk>,
 }
 
 impl Replicas {
@@ -73,6 +76,7 @@ impl Replicas {
             }
 
             self.start_missing().await?;
+            self.raise_version().await?;
             // A node without replicas measures its disk itself, so that the planner knows its room.
             self.host.state().free_bytes = if self.file.replicas.is_empty() {
                 self.dir.spawn_blocking(|dir| dir.free_bytes()).await
@@ -108,7 +112,10 @@ impl Replicas {
     /// Saves a newer registry, and deletes and creates replicas as it says.
     async fn adopt(&mut self, registry: Registry) -> Result<(), NodeError> {
         let missing = self.groups_to_create(&registry).await?;
-        if registry.version == self.file.registry.version && missing.is_empty() {
+        let version = self.file.version.max(registry.cluster_version());
+        let is_saved =
+            registry.version == self.file.registry.version && version == self.file.version;
+        if is_saved && missing.is_empty() {
             return Ok(());
         }
 
@@ -130,7 +137,7 @@ impl Replicas {
         }
 
         // Saving the file also deletes the subdirectories that it no longer lists.
-        let mut file = NodeFile { registry, ..self.file.clone() };
+        let mut file = NodeFile { registry, version, ..self.file.clone() };
         let save = move |dir: DataDir| -> Result<NodeFile, NodeError> {
             dir.save(&file)?;
             for group in missing {
@@ -197,7 +204,7 @@ impl Replicas {
         }
 
         for (group, storage) in storages {
-            match open(&self.host, group, storage).await {
+            match open(&self.host, group, storage, self.file.version).await {
                 Ok(replica) => {
                     self.running.insert(group, replica);
                 }
@@ -207,6 +214,26 @@ impl Replicas {
                 Err(error) => return Err(error.into()),
             }
         }
+        Ok(())
+    }
+
+    /// Lets the node use the cluster version of its file. All subdirectories get that version before any
+    /// server uses it.
+    async fn raise_version(&self) -> Result<(), NodeError> {
+        let NodeFile { id, version, .. } = self.file;
+        if self.host.identity.version() >= version {
+            return Ok(());
+        }
+
+        for replica in self.running.values() {
+            let disk = Arc::clone(&replica.disk);
+            self.dir.spawn_blocking(move |_| raise_version(&*disk, id, version)).await?;
+        }
+        for replica in self.running.values() {
+            replica.server.identity.raise_version(version);
+        }
+        self.host.identity.raise_version(version);
+        tracing::info!("this node now uses {version}, and cannot go back to an older release");
         Ok(())
     }
 
@@ -304,7 +331,12 @@ fn accept_recovery(error: io::Error) -> io::Result<()> {
 }
 
 /// Starts the server of a replica's layer, behind the node's router.
-async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<Replica, OpenError> {
+async fn open(
+    host: &Host,
+    group: GroupId,
+    mut storage: NodeStorage,
+    version: ClusterVersion,
+) -> Result<Replica, OpenError> {
     let me = host.id;
     let book = host.address_book();
     let options = &host.config;
@@ -335,7 +367,9 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
         builder = builder.memory(memory.clone());
     }
 
+    let disk = Arc::clone(storage.cluster.disk());
     let builder = builder
+        .cluster_version(version)
         .consensus(move |_, _| engine.clone())
         .storage(storage)
         .snapshot_bytes(options.snapshot_bytes)
@@ -349,7 +383,7 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
             let clock = Arc::clone(&options.clock);
             let server = datastore::server::open(builder.wall_clock(clock), master).await?;
             let members = server.handle.clone();
-            return Ok(Replica { server: server.with_handle(Some(members)), book });
+            return Ok(Replica { server: server.with_handle(Some(members)), book, disk });
         }
         GroupId::Registry => builder.start(Registry::default()).await?.into_node().with_handle(()),
         GroupId::Shardmaster => {
@@ -358,7 +392,7 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
         }
         GroupId::Locks => lockmgr::server::open(builder, Default::default()).await?.with_handle(()),
     };
-    Ok(Replica { server: server.with_handle(None), book })
+    Ok(Replica { server: server.with_handle(None), book, disk })
 }
 
 /// Names the cause for which the replica of `group` has stopped.

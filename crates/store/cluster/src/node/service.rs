@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{ConnectionLimits, RpcService, RunningNode, Server, limits::FIRST_CALL_TIMEOUT};
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 
 use super::{handover, host::Host};
 use crate::{
@@ -63,6 +63,7 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
             host.restoring_until.send_replace(until);
             Reply::Noted
         }
+        Request::Finalize(version) => finalize(host, version).await?,
         Request::Remove(node) => {
             let view = overview()?;
             change_removal(host, &view, plan_removal(&view, node)).await?
@@ -130,16 +131,47 @@ async fn change_removal(
 
 const NO_REGISTRY: &str = "its registry does not answer: see `synod status`";
 
+/// Takes the next step toward `version`. The caller repeats its request until this node has saved the version.
+async fn finalize(host: &Host, version: ClusterVersion) -> Result<Reply, String> {
+    if host.identity.version() >= version {
+        return Ok(Reply::Noted);
+    }
+
+    let book = host.address_book();
+    let registry = host.connections.read(&book, None).await.ok_or(NO_REGISTRY)?;
+    host.adopt(&registry);
+
+    // The registry cannot make this check alone, because an old replica would stop at the command. The
+    // command names the registry that was checked, so it has no effect after any later report.
+    if registry.cluster_version() < version && registry.ready_version() >= version {
+        let command = Command { version: registry.version, change: Change::Finalize(version) };
+        if host.connections.submit(&book, None, &command).await == Some(Ok(())) {
+            tracing::info!("{}, as the operator has asked", Step::Registry(command));
+        }
+    }
+    Err(format!("it has not turned {version} on yet"))
+}
+
 /// Enters an empty node into the registry, once it has answered at its address. The version is read
 /// first, so that answer cannot be old.
-async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
+async fn register(host: &Host, mut entry: NodeEntry) -> Result<Reply, String> {
     if host.config.is_single_node {
         let reason = "it runs with --single-node; restart it with --join in place of that flag";
         return Ok(Reply::NotAdmitted(reason.to_owned()));
     }
 
     let book = host.address_book();
-    let version = host.connections.read(&book, None).await.ok_or(NO_REGISTRY)?.version;
+    let registry = host.connections.read(&book, None).await.ok_or(NO_REGISTRY)?;
+    let needed = registry.cluster_version();
+    let wire = &mut entry.build.wire;
+    if !(wire.oldest..=wire.newest).contains(&needed.0) {
+        return Ok(Reply::NotAdmitted(format!(
+            "it has {needed}, and this node has wire version {wire}: use the release that the other \
+             nodes run"
+        )));
+    }
+    wire.oldest = needed.0;
+
     let found = describe(&host.config.network, &entry.address, None, FIRST_CALL_TIMEOUT).await;
     let cause = match found {
         Ok(node) if node.disk == entry.disk => None,
@@ -153,7 +185,7 @@ async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
         ));
     }
 
-    let command = Command { version, change: Change::Register(entry) };
+    let command = Command { version: registry.version, change: Change::Register(entry) };
     match host.connections.submit(&book, None, &command).await.ok_or(NO_REGISTRY)? {
         Ok(()) => {
             let registry = host.connections.read(&book, None).await.ok_or(NO_REGISTRY)?;

@@ -19,7 +19,7 @@ use cluster::{
 use net::handshake::VersionRange;
 use paxos::{Member, Membership, PeerHealth};
 use paxosrsm::{Codec, Service, memory::MemoryUse};
-use protocol::{ClusterId, DiskId, Gid, NodeId};
+use protocol::{ClusterId, ClusterVersion, DiskId, Gid, NodeId};
 use simulator::{Golden, variants};
 
 const NODE: NodeId = NodeId(300);
@@ -127,6 +127,7 @@ fn registry_matches_golden_bytes() {
             Change::Drop(GID),
             Change::Displace(NODE),
             Change::Report(NODE, entry().build),
+            Change::Finalize(ClusterVersion::V2),
         ],
         variants!(Change:
             "found" => Change::Found(..),
@@ -142,6 +143,7 @@ fn registry_matches_golden_bytes() {
             "drop" => Change::Drop(..),
             "displace" => Change::Displace(..),
             "report" => Change::Report(..),
+            "finalize" => Change::Finalize(..),
         ),
     );
     golden.add("command", &Command { version: 300, change: Change::Drop(GID) }.to_bytes());
@@ -183,6 +185,7 @@ fn messages_match_golden_bytes() {
             Request::Restoring { is_running: true },
             Request::Reach([NODE].into()),
             Request::Padded("ab".into()),
+            Request::Finalize(ClusterVersion::V2),
         ],
         variants!(Request:
             "describe" => Request::Describe(..),
@@ -196,6 +199,7 @@ fn messages_match_golden_bytes() {
             "restoring" => Request::Restoring { .. },
             "reach" => Request::Reach(..),
             "padded" => Request::Padded(..),
+            "finalize" => Request::Finalize(..),
         ),
     );
 
@@ -303,8 +307,16 @@ fn files_match_golden_bytes() {
     golden.section("a node's file: magic, version, checksum, record");
     let replicas = GroupId::of_set(FIRST_SET).collect();
     let address = "h:1".into();
-    let file = NodeFile { id: NODE, disk: DiskId(9), address, replicas, registry: registry() };
+    let file = NodeFile {
+        id: NODE,
+        disk: DiskId(9),
+        address,
+        replicas,
+        registry: registry(),
+        version: ClusterVersion::V1,
+    };
     golden.add("node", &file.encode());
+    golden.add("node of version 2", &NodeFile { version: ClusterVersion::V2, ..file }.encode());
 
     golden.section("a backup: magic, version, header, a key without and with a deadline, trailer");
     let summary = datastore::BackupSummary { keys: 2, last_version: Version(300) };

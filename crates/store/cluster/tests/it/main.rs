@@ -27,12 +27,14 @@ mod outages;
 mod partitions;
 mod recovery;
 mod releases;
+mod restores;
 mod room;
 mod search;
 mod silent_leader;
 mod space;
 mod stopping;
 mod stuck_transactions;
+mod upgrades;
 
 // A node on a real disk and port
 mod embedded;

@@ -1,8 +1,9 @@
 //! The changes that the registry accepts and refuses.
 
-use cluster::registry::{Change, Command, FIRST_SET, MAX_NODES, Refusal, Registry};
+use cluster::registry::{Build, Change, Command, FIRST_SET, MAX_NODES, Refusal, Registry};
+use net::handshake::VersionRange;
 use paxosrsm::{Service, conformance};
-use protocol::{ClusterId, DiskId, Gid, NodeId};
+use protocol::{ClusterId, ClusterVersion, DiskId, Gid, NodeId};
 
 use crate::model::{Model, entry};
 
@@ -44,6 +45,29 @@ fn command_of_an_earlier_version_is_refused() {
 #[test]
 fn registration_waits_for_the_founding() {
     assert_refused(&mut Model::default(), Change::Register(entry(2, "b:1", "")), Refusal::Outdated);
+}
+
+#[test]
+fn version_rises_once_all_nodes_know_it_and_never_falls() {
+    use ClusterVersion as Version;
+    let old = Build { version: "0.1.0".into(), wire: VersionRange { oldest: 1, newest: 1 } };
+    let spare = NodeId(4);
+    let mut model = Model::settled(3, "----");
+    model.change(Change::Report(spare, old.clone()));
+    assert_eq!(model.registry.nodes_lacking(Version::V2), [spare]);
+    assert_refused(&mut model, Change::Finalize(Version::V2), Refusal::Invalid);
+
+    model.change(Change::Report(spare, Build::at(Version::V1)));
+    assert_eq!(model.registry.cluster_version(), Version::V1);
+    model.change(Change::Finalize(Version::V2));
+    assert!(model.registry.nodes.values().all(|entry| entry.build == Build::at(Version::V2)));
+    for lowering in [
+        Change::Finalize(Version::V1),
+        Change::Report(spare, old),
+        Change::Register(entry(77, "d:1", "")),
+    ] {
+        assert_refused(&mut model, lowering, Refusal::Invalid);
+    }
 }
 
 #[test]

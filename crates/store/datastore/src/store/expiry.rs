@@ -47,7 +47,7 @@ impl<P: Lower> Store<P> {
         deadline.is_some_and(|deadline| deadline <= now) && !shard.attachment.locks.is_locked(key)
     }
 
-    fn delete(&mut self, keys: Vec<Bytes>) {
+    pub(super) fn delete(&mut self, keys: Vec<Bytes>) {
         for key in &keys {
             self.participant.borrow_mut().write_if_unlocked(key, &Write::Delete);
         }

@@ -1,7 +1,7 @@
 //! What a group's leader does besides the log, apart from transactions.
 //!
-//! It times expiry, holds watches and reads of expired keys, and ends a backup whose client is
-//! silent. Everything else goes to the [`TxnScheduler`].
+//! It times expiry, holds watches and reads of expired keys, ends a backup whose client is silent, and
+//! tells the clients of a closed group why they are refused. Everything else goes to the [`TxnScheduler`].
 
 mod expired_reads;
 mod expiry;
@@ -20,6 +20,7 @@ use crate::{
     store::{
         Lower,
         backup::{BackupCommand, BackupId, BackupPhase, BackupReply},
+        restore::RESTORE_UNFINISHED,
     },
     watch::Watchers,
 };
@@ -80,6 +81,19 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
             Event::EntryApplied => {
                 self.set_timers(now.local, store);
                 self.watchers.on_entry_applied(|shard| store.table(shard), out);
+            }
+            Event::Command(request, command) if store.is_closed_to_command(&command) => {
+                out.push(Action::Refuse(request, RESTORE_UNFINISHED));
+                return;
+            }
+            Event::Query(request, query) if store.is_closed_to_query(&query) => {
+                out.push(Action::Refuse(request, RESTORE_UNFINISHED));
+                return;
+            }
+            // The group has closed while the query was waiting.
+            Event::Evaluated(request, QueryResult::Closed) => {
+                out.push(Action::Refuse(request, RESTORE_UNFINISHED));
+                return;
             }
             Event::Command(_, Command::Backup(_)) => {}
             Event::Command(request, _) if store.is_paused() => {

@@ -5,16 +5,20 @@
 use std::time::Duration;
 
 use datastore::{
-    Change, Command, Entry, Expiry, KeyRange, Page, Projection, Query, QueryResult, Response, Scan,
-    Timestamp, Version, Write,
+    Change, Command, Entry, Expiry, KeyRange, Mark, Page, Projection, Put, Query, QueryResult,
+    Response, RestoreId, RestorePhase, Scan, Timestamp, Version, Write,
     internals::{
-        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, ShardCopy,
+        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, RestoreCommand,
+        RestoreStep, ShardCopy,
     },
     watch::{Changes, ChangesQuery},
 };
 use layer_simulations::direct::add_messages;
-use paxosrsm::{StateMachine, conformance, memory::Space};
-use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup, transfer::TransferCursor};
+use paxosrsm::{Codec, StateMachine, conformance, memory::Space};
+use shardkv::{
+    ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup,
+    transfer::{TransferCursor, TransferItem},
+};
 use simulator::{Golden, b};
 use txn2pc::Op;
 
@@ -23,6 +27,17 @@ use crate::fixture::{
 };
 
 const BACKUP: BackupId = BackupId { number: 300, nonce: 5 };
+
+const RESTORE: RestoreId = RestoreId { number: 300, nonce: 5 };
+
+fn restore(step: RestoreStep) -> Command {
+    Command::Restore(RestoreCommand { id: RESTORE, shards: vec![ShardId(1)], step })
+}
+
+fn marks() -> Vec<(ShardId, Mark)> {
+    let phases = [RestorePhase::Open, RestorePhase::Clearing, RestorePhase::Writing];
+    (0..).map(ShardId).zip(phases.map(|phase| Mark { id: RESTORE, phase })).collect()
+}
 
 fn entry() -> Entry {
     Entry { value: b("v"), version: Version(300), deadline: Some(Timestamp(900)) }
@@ -79,6 +94,14 @@ fn commands() -> Vec<Command> {
         Command::Backup(BackupCommand::End(BACKUP)),
         exec((300, 0), &[("0k", Op::Put(b("v")))]),
         write(301, kvpaxos::Command::Append(b("0k"), b("v"))),
+        restore(RestoreStep::Begin),
+        restore(RestoreStep::Clear),
+        restore(RestoreStep::Write(vec![Put {
+            key: b("1k"),
+            value: b("v"),
+            deadline: Some(Timestamp(900)),
+        }])),
+        restore(RestoreStep::End),
     ]
 }
 
@@ -92,6 +115,7 @@ fn responses() -> Vec<Response> {
         Response::Paused,
         txn2pc::Response::Ok.into(),
         Response::Txn2pc(shardkv::Response::Ok.into()),
+        Response::Marks(marks()),
     ]
 }
 
@@ -111,6 +135,7 @@ fn queries() -> Vec<Query> {
         image(ImageQuery::Keys { start: b("k"), committed: [id(300)].into() }),
         txn2pc::Query::Read(vec![b("0l")]).into(),
         Query::Txn2pc(shardkv::Query::Get(b("0k")).into()),
+        Query::Marks(vec![shard]),
     ]
 }
 
@@ -133,6 +158,7 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::Txn2pc(shardkv::QueryResult::Value(None).into()),
     ];
     results.extend(backup_replies().into_iter().map(QueryResult::Backup));
+    results.extend([QueryResult::Marks(marks()), QueryResult::Closed]);
     results
 }
 
@@ -148,6 +174,10 @@ fn check_commands(golden: &mut Golden) {
         "resume" => Command::Backup(BackupCommand::Resume(_)),
         "end backup" => Command::Backup(BackupCommand::End(_)),
         "command of a lower layer" => Command::Txn2pc(_),
+        "begin restore" => Command::Restore(RestoreCommand { step: RestoreStep::Begin, .. }),
+        "clear" => Command::Restore(RestoreCommand { step: RestoreStep::Clear, .. }),
+        "write restored" => Command::Restore(RestoreCommand { step: RestoreStep::Write(_), .. }),
+        "end restore" => Command::Restore(RestoreCommand { step: RestoreStep::End, .. }),
     );
     add_messages(golden, &commands(), variants);
 
@@ -160,6 +190,7 @@ fn check_commands(golden: &mut Golden) {
         "backup" => Response::Backup(_),
         "paused" => Response::Paused,
         "response of a lower layer" => Response::Txn2pc(_),
+        "marks" => Response::Marks(_),
     );
     add_messages(golden, &responses(), variants);
 }
@@ -177,6 +208,7 @@ fn check_queries(golden: &mut Golden) {
         "query image keys" =>
             Query::Backup(BackupQuery::Image { query: ImageQuery::Keys { .. }, .. }),
         "query of a lower layer" => Query::Txn2pc(_),
+        "query marks" => Query::Marks(_),
     );
     add_messages(golden, &queries(), variants);
 
@@ -193,6 +225,8 @@ fn check_queries(golden: &mut Golden) {
         "result backup committed" => QueryResult::Backup(BackupReply::Committed(_)),
         "result backup keys" => QueryResult::Backup(BackupReply::Keys(_)),
         "result of a lower layer" => QueryResult::Txn2pc(_),
+        "result marks" => QueryResult::Marks(_),
+        "result closed" => QueryResult::Closed,
     );
     add_messages(golden, &query_results(), variants);
 }
@@ -224,6 +258,13 @@ fn encodings_match_golden_bytes() {
         assert_eq!(restarted(group), *group);
         golden.add(name, &group.snapshot().into_bytes());
     }
+
+    golden.section("a group that a restore has closed, and the last chunk of its shard");
+    let mut harness = Harness::new(2, &[1, 2]);
+    harness.group(2).apply(restore(RestoreStep::Begin));
+    golden.add("closed group", &harness.group(2).snapshot().into_bytes());
+    let mark = Mark { id: RESTORE, phase: RestorePhase::Writing };
+    golden.add("mark in a chunk", &TransferItem::Note(mark.to_bytes()).to_bytes());
     golden.finish();
 }
 
@@ -263,7 +304,11 @@ fn store_passes_state_machine_conformance_suite() {
 fn only_commands_that_add_data_need_headroom() {
     let group = Harness::new(1, &[1]).group(1).clone();
     for command in commands() {
-        let adds_data = matches!(command, Command::Txn2pc(_));
+        let adds_data = matches!(
+            command,
+            Command::Txn2pc(_)
+                | Command::Restore(RestoreCommand { step: RestoreStep::Write(_), .. })
+        );
         assert_eq!(group.needed_space(&command) == Space::Headroom, adds_data, "{command:?}");
     }
 }

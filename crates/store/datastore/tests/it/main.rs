@@ -1,15 +1,16 @@
-//! Tests of listing, expiry, watches and backups.
+//! Tests of listing, expiry, watches, backups and restores.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 // Helpers, without tests
 mod fixture;
 
-// Listing, expiry, watches and backups, without a network
+// Listing, expiry, watches, backups and restores, without a network
 mod backup;
 mod expired_reads;
 mod expiry;
 mod history;
 mod hooks;
+mod restore;
 mod scan;
 mod validation;
 mod watch;

@@ -2,8 +2,11 @@
 
 use bytes::Bytes;
 use datastore::{
-    Command, KeyRange, MAX_KEY, Query, Response, Scan, Timestamp, Version,
-    internals::{BackupCommand, BackupId, BackupQuery},
+    Command, KeyRange, MAX_KEY, MAX_VALUE, Put, Query, Response, RestoreId, Scan, Timestamp,
+    Version,
+    internals::{
+        BackupCommand, BackupId, BackupQuery, MAX_KEYS_PER_WRITE, RestoreCommand, RestoreStep,
+    },
     watch::ChangesQuery,
 };
 use net::{Caller, Denied, Role};
@@ -14,7 +17,7 @@ use paxosrsm::{
     message::{ClientRequest, Reply, Request},
     state_machine::InvalidRequest,
 };
-use protocol::NodeId;
+use protocol::{ClusterVersion, NodeId};
 use shardkv::{ConfigNum, ShardId};
 use shardmaster::limits::MAX_SHARDS;
 use simulator::b;
@@ -22,10 +25,9 @@ use simulator::b;
 use crate::fixture::{Harness, Leader, commit, freeze, write};
 
 const PEER: Caller =
-    Caller { node: Some(NodeId(1)), role: Role::Node, version: paxosrsm::ClusterVersion::NEWEST };
+    Caller { node: Some(NodeId(1)), role: Role::Node, version: ClusterVersion::NEWEST };
 /// A client on a network without TLS.
-const CLIENT: Caller =
-    Caller { node: None, role: Role::Node, version: paxosrsm::ClusterVersion::NEWEST };
+const CLIENT: Caller = Caller { node: None, role: Role::Node, version: ClusterVersion::NEWEST };
 
 /// Sends a request to a leader. Checks that an invalid one takes no log entry.
 fn send(caller: Caller, request: ClientRequest) -> Result<(), InvalidRequest> {
@@ -56,6 +58,14 @@ fn shards(count: u16) -> Vec<ShardId> {
     (0..count).map(ShardId).collect()
 }
 
+/// Returns the command that restores `count` keys of these sizes in bytes.
+fn restore(count: usize, key_bytes: usize, value_bytes: usize) -> Command {
+    let put =
+        Put { key: vec![0; key_bytes].into(), value: vec![0; value_bytes].into(), deadline: None };
+    let step = RestoreStep::Write(vec![put; count]);
+    Command::Restore(RestoreCommand { id: RestoreId::default(), shards: shards(1), step })
+}
+
 /// Returns a scan and a query for changes, each of `count` shards.
 fn range_queries(count: u16, range: KeyRange) -> [Query; 2] {
     let after = shards(count).into_iter().map(|shard| (shard, Version(0))).collect();
@@ -73,6 +83,7 @@ fn command_of_each_layer_needs_its_role() {
         (Command::StartWatch(shards(MAX_SHARDS)), Role::Client),
         (Command::SkipVersions(shards(1), Version(9)), Role::Admin),
         (Command::Backup(BackupCommand::End(BackupId::default())), Role::Admin),
+        (restore(MAX_KEYS_PER_WRITE, 1, 1), Role::Admin),
     ] {
         for (role, result) in results(role) {
             let caller = Caller { role, ..PEER };
@@ -89,6 +100,7 @@ fn only_the_queries_of_a_backup_need_an_administrator() {
         (txn2pc::Query::Read(vec![b("k")]).into(), Role::Client),
         (scan, Role::Client),
         (changes, Role::Client),
+        (Query::Marks(shards(MAX_SHARDS)), Role::Client),
         (Query::Backup(BackupQuery::Inventory), Role::Admin),
     ] {
         for (role, result) in results(role) {
@@ -96,6 +108,13 @@ fn only_the_queries_of_a_backup_need_an_administrator() {
             assert_eq!(send_query(caller, &query.to_bytes()), result, "{query:?}");
         }
     }
+}
+
+#[test]
+fn requests_of_a_restore_wait_for_cluster_version_2() {
+    let caller = Caller { version: ClusterVersion::V1, ..PEER };
+    assert_eq!(send_command(caller, &restore(1, 1, 1).to_bytes()), Err(Malformed.into()));
+    assert_eq!(send_query(caller, &Query::Marks(shards(1)).to_bytes()), Err(Malformed.into()));
 }
 
 #[test]
@@ -126,6 +145,9 @@ fn requests_beyond_the_limits_are_refused() {
         Command::StartWatch(shards(MAX_SHARDS + 1)),
         Command::SkipVersions(shards(0), Version(9)),
         Command::SkipVersions(shards(1), Version::SKIP_LIMIT),
+        restore(MAX_KEYS_PER_WRITE + 1, 1, 1),
+        restore(1, MAX_KEY + 1, 1),
+        restore(1, 1, MAX_VALUE + 1),
     ] {
         assert_eq!(send_command(CLIENT, &command.to_bytes()), Err(TooLarge.into()));
         assert_eq!(Harness::new(1, &[1]).group(1).apply(command), Response::Refused);

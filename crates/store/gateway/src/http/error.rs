@@ -68,7 +68,8 @@ impl Error {
             | AbortReason::Preempted
             | AbortReason::NoSpace(_)
             | AbortReason::NoTime
-            | AbortReason::Unreachable(_) => {}
+            | AbortReason::Unreachable(_)
+            | AbortReason::Unavailable(_) => {}
         }
         error
     }

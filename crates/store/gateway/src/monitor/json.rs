@@ -52,6 +52,10 @@ pub fn report(report: &Report) -> String {
     if let Some(tolerance) = &report.tolerance {
         details["tolerance"] = json!(tolerance);
     }
+    if let Some(versions) = report.versions {
+        details["cluster_version"] = json!(versions.cluster);
+        details["ready_version"] = json!(versions.ready);
+    }
     lines(rows, details, report)
 }
 

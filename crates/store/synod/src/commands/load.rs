@@ -15,9 +15,9 @@ use std::{
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use cluster::backup::{self, Put};
-use datastore::{MAX_KEY, MAX_VALUE};
+use datastore::{MAX_KEY, MAX_VALUE, Restore, RestoreError};
 use serde_json::{Value, json};
-use tokio::{sync::mpsc, task::JoinSet};
+use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use crate::{
     entries::bytes_from_json,
@@ -76,6 +76,58 @@ pub(crate) struct WriterFlags {
     pub(crate) client: ClientFlags,
 }
 
+impl WriterFlags {
+    /// Returns the clients, which write as any other client does.
+    pub(crate) fn connect(&self, store_addr: &StoreAddr) -> Result<Vec<Writer>, CliError> {
+        // The low bits are left free for each client's number.
+        let seed = u64::from(std::process::id()) << 16;
+        let connections = store_addr.connect(seed)?;
+        let client = |number| {
+            store_addr.client_over(&connections, seed + u64::from(number), self.client.timeout)
+        };
+        Ok((0..self.clients).map(|number| Writer::Client(Box::new(client(number)))).collect())
+    }
+
+    /// Returns the clients of a restore that has closed the store.
+    pub(crate) fn of_restore(&self, restore: &Restore) -> Vec<Writer> {
+        (0..self.clients).map(|_| Writer::Restore(restore.clone())).collect()
+    }
+}
+
+/// One of the clients that write the batches.
+pub(crate) enum Writer {
+    Client(Box<Client>),
+    Restore(Restore),
+}
+
+impl Writer {
+    async fn write(&mut self, batch: &Batch) -> Result<(), Failure> {
+        let error: CliError = match self {
+            Self::Client(client) => match client.put_batch(batch.clone()).await {
+                Ok(()) => return Ok(()),
+                Err(error) => error,
+            },
+            Self::Restore(restore) => match restore.write(batch).await {
+                Ok(()) => return Ok(()),
+                Err(error @ RestoreError::Refused(_)) => return Err(Failure::Final(error.into())),
+                Err(error) => error.into(),
+            },
+        };
+        Err(if error.exit == Exit::Refused {
+            Failure::ForNow(error)
+        } else {
+            Failure::Final(error)
+        })
+    }
+}
+
+/// Why a batch was not written.
+enum Failure {
+    /// The store has refused it, and may take it later.
+    ForNow(CliError),
+    Final(CliError),
+}
+
 type Batch = Vec<Put>;
 
 pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliError> {
@@ -86,7 +138,8 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
     let file = flags.file.clone();
     let input_format = flags.format;
     let read = move |batches: &mut Batches| read_lines(&file, input_format, layer, batches);
-    let written = write_all(&store_addr, &flags.writers, Duration::ZERO, read).await;
+    let writers = flags.writers.connect(&store_addr)?;
+    let written = write_all(writers, Duration::ZERO, read).await;
     let Written { count: lines, input } = written.map_err(|error| {
         let message =
             format!("a batch failed ({error}); others may have been applied: repeat the load");
@@ -116,20 +169,14 @@ pub(crate) struct Written {
 /// Runs `read` on a thread, and writes the keys that it pushes. Fails if a batch does. A batch that
 /// the store refuses is sent again for up to `patience`.
 pub(crate) async fn write_all(
-    store_addr: &StoreAddr,
-    flags: &WriterFlags,
+    clients: Vec<Writer>,
     patience: Duration,
     read: impl FnOnce(&mut Batches) -> Result<(), CliError> + Send + 'static,
 ) -> Result<Written, CliError> {
-    // The low bits are left free for each client's number.
-    let seed = u64::from(std::process::id()) << 16;
-    let connections = store_addr.connect(seed)?;
     let mut writers = JoinSet::new();
     let mut batches = Batches(Vec::new());
-    for number in 0..flags.clients {
+    for client in clients {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
-        let client =
-            store_addr.client_over(&connections, seed + u64::from(number), flags.client.timeout);
         writers.spawn(write_batches(client, receiver, patience));
         batches.0.push(Queue { sender, unsent: Batch::new(), unsent_bytes: 0 });
     }
@@ -189,7 +236,7 @@ impl Queue {
 
 /// Writes batches until the queue is closed, and returns the number of lines.
 async fn write_batches(
-    mut client: Client,
+    mut writer: Writer,
     mut batches: mpsc::Receiver<Batch>,
     patience: Duration,
 ) -> Result<usize, CliError> {
@@ -197,14 +244,16 @@ async fn write_batches(
     while let Some(batch) = batches.recv().await {
         lines += batch.len();
         let start = Instant::now();
-        while let Err(error) = client.put_batch(batch.clone()).await {
-            if error.exit != Exit::Refused || start.elapsed() >= patience {
-                return Err(error);
+        while let Err(failure) = writer.write(&batch).await {
+            match failure {
+                Failure::ForNow(_) if start.elapsed() < patience => sleep(REFUSAL_PAUSE).await,
+                Failure::ForNow(error) | Failure::Final(error) => return Err(error),
             }
-            tokio::time::sleep(REFUSAL_PAUSE).await;
         }
     }
-    client.drain().await;
+    if let Writer::Client(client) = writer {
+        client.drain().await;
+    }
     Ok(lines)
 }
 

@@ -132,14 +132,20 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
 }
 
 async fn connect(flags: &ClientFlags) -> Result<Admin, CliError> {
+    let for_serve = "its members are fixed, and `synod status` lists them; `synod node` is for a \
+                     cluster of `synod start`";
+    connect_or(flags, for_serve).await
+}
+
+/// Connects to a cluster. `for_serve` says what to do if the address is that of a layer that runs alone.
+pub(super) async fn connect_or(flags: &ClientFlags, for_serve: &str) -> Result<Admin, CliError> {
     let contact =
         flags.endpoints().contact(flags.cluster(), flags.timeout, Retry::UntilTimeLimit).await?;
     if contact.kind != NodeKind::Node {
         let addr = contact.addr;
         let kind = contact.kind.name();
         return Err(CliError::usage(format!(
-            "{addr}: this is {kind} of `synod serve`, whose members are fixed: `synod status` lists \
-             them; `synod node` is for a cluster of `synod start`"
+            "{addr}: this is {kind} of `synod serve`: {for_serve}"
         )));
     }
 

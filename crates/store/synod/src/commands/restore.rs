@@ -1,7 +1,8 @@
 //! `synod restore` and `synod check backup`: verify a backup, and write it into a running store.
 //!
 //! A restore reads all its input first, so that it writes nothing of a file whose end is damaged, or
-//! whose keys do not fit.
+//! whose keys do not fit. It then closes the store until all keys are written. Only `--force` writes to a
+//! store that stays open, in the way of `synod load`.
 
 mod room;
 
@@ -14,8 +15,12 @@ use std::{
 };
 
 use clap::Args;
-use cluster::backup::{Header, ReadError, Reader, Totals, Writer};
-use datastore::{KeyRange, Timestamp, Version};
+use cluster::{
+    ClusterVersion,
+    backup::{Header, ReadError, Reader, Totals, Writer},
+};
+use datastore::{KeyRange, Restore, RestoreError, RestoreRefusal, Timestamp, Version};
+use serde_json::json;
 
 use crate::{
     commands::{
@@ -24,44 +29,68 @@ use crate::{
     },
     error::{CliError, Exit},
     features::Feature,
-    flags::Format,
+    flags::{ClientFlags, Format},
+    output,
     progress::Progress,
-    store::{Need, StoreAddr},
+    store::{Client, Need, StoreAddr},
 };
+
+/// The next step after a restore has failed in a closed store.
+const REPEAT_OR_ABORT: &str = "repeat it, or give it up with `synod restore --abort`";
 
 /// The flags of `synod restore`.
 #[derive(Args, Clone, Debug)]
 #[command(mut_arg("timeout", |flag| flag.default_value(DEFAULT_TIMEOUT)))]
 pub(crate) struct RestoreFlags {
     /// Read this file or pipe, as written by `synod backup`; `-` is standard input.
-    file: PathBuf,
-    /// Write even if the store has keys. Those that the backup lacks are kept.
+    #[arg(required_unless_present = "abort")]
+    file: Option<PathBuf>,
+    /// Write over the keys of a store that is in use, while it goes on serving its clients.
     #[arg(long)]
     force: bool,
+    /// Give up a restore that has not finished: delete its keys, and open the empty store.
+    #[arg(long, conflicts_with_all = ["file", "force"])]
+    abort: bool,
     #[command(flatten)]
     writers: WriterFlags,
 }
 
+/// What a restore finds in the store.
+#[derive(Clone, Copy, PartialEq)]
+enum Found {
+    /// No key, or only those of a restore that has not finished.
+    Nothing,
+    Keys,
+    /// No key, but the store cannot be closed before its upgrade is finalized.
+    OldVersion,
+}
+
 pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
-    let path = flags.file.clone();
+    match &flags.file {
+        Some(path) => restore(path, flags, format).await,
+        None => abort(&flags.writers.client, format).await,
+    }
+}
+
+async fn restore(path: &Path, flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let timeout = flags.writers.client.timeout;
-    let VerifiedBackup { file, header, totals } = open_verified(&path)?;
+    let VerifiedBackup { file, header, totals } = open_verified(path)?;
 
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
     let mut client = store_addr.client(timeout)?;
     let store = client.require(Feature::Backups).await?.clone();
-    let has_keys = client.first_entry(KeyRange::default()).await?.is_some();
-    if has_keys && !flags.force {
-        let hint = "restore into a new store, or use --force to write over its keys";
-        let message = format!("not applied: the store has keys: {hint}");
-        return Err(CliError::new(Exit::Refused, message));
+    let found = look_at(&store, &store_addr, &mut client).await?;
+    match found {
+        Found::Keys if !flags.force => return Err(has_keys()),
+        Found::OldVersion if !flags.force => return Err(old_version(&store_addr)),
+        _ => {}
     }
 
     let mut admin = room::admin(&store_addr, timeout).await?;
     if let Some(admin) = &mut admin {
         let map = store.shardkv().latest_map().await?;
-        let needs = room::Needs::of_backup(&file, totals, map, has_keys)
-            .map_err(|error| read_error(&path, error))?;
+        let needs = room::Needs::of_backup(&file, totals, map, found == Found::Keys)
+            .map_err(|error| read_error(path, error))?;
         needs.check(&mut client, admin).await?;
     }
 
@@ -72,18 +101,105 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
     let token = header.token_floor(SystemTime::now().into());
     skip_tokens(&store_addr, token, timeout).await?;
 
-    let read = move |batches: &mut Batches| read_keys(&path, file, totals, batches);
+    let restore = if found == Found::Nothing { Some(begin(&store).await?) } else { None };
+    let (writers, next_step) = match &restore {
+        Some(restore) => (flags.writers.of_restore(restore), REPEAT_OR_ABORT),
+        None => (flags.writers.connect(&store_addr)?, "repeat it with --force"),
+    };
+    let incomplete = |error: CliError| {
+        CliError::new(Exit::Unknown, format!("the restore is incomplete ({error}): {next_step}"))
+    };
+
+    let name = path.to_owned();
+    let read = move |batches: &mut Batches| read_keys(&name, file, totals, batches);
     // A node whose memory or disk is full of its log has room again after its next snapshot.
-    let write = load::write_all(&store_addr, &flags.writers, timeout, read);
+    let write = load::write_all(writers, timeout, read);
     let written = match &mut admin {
         Some(admin) => admin.while_restoring(write).await,
         None => write.await,
     };
-    written.and_then(|written| written.input).map_err(|error| {
-        let message = format!("the restore is incomplete ({error}): repeat it with --force");
-        CliError::new(Exit::Unknown, message)
-    })?;
-    print_summary("restored", &flags.file, &header, totals, format)
+    written.and_then(|written| written.input).map_err(incomplete)?;
+    if let Some(restore) = restore {
+        restore.finish().await.map_err(|error| incomplete(error.into()))?;
+    }
+    print_summary("restored", path, &header, totals, format)
+}
+
+/// Runs `synod restore --abort`.
+async fn abort(flags: &ClientFlags, format: Format) -> Result<(), CliError> {
+    let store_addr = StoreAddr::find(flags, Need::Keys).await?;
+    let mut client = store_addr.client(flags.timeout)?;
+    let store = client.require(Feature::Backups).await?;
+
+    let is_unfinished = has_unfinished_restore(store, &store_addr).await? == Some(true);
+    if is_unfinished {
+        begin(store).await?.finish().await?;
+    }
+    match format {
+        Format::Json => output::print_json(&json!({"aborted": is_unfinished})),
+        _ if is_unfinished => output::print_line("deleted the restored keys, and opened the store"),
+        _ => output::print_line("no restore is unfinished, so nothing was changed"),
+    }
+}
+
+async fn look_at(
+    store: &datastore::Client,
+    store_addr: &StoreAddr,
+    client: &mut Client,
+) -> Result<Found, CliError> {
+    let is_unfinished = has_unfinished_restore(store, store_addr).await?;
+    if is_unfinished != Some(true) && client.first_entry(KeyRange::default()).await?.is_some() {
+        return Ok(Found::Keys);
+    }
+    Ok(if is_unfinished.is_some() { Found::Nothing } else { Found::OldVersion })
+}
+
+/// Returns `None` for a store of version 1.
+async fn has_unfinished_restore(
+    store: &datastore::Client,
+    store_addr: &StoreAddr,
+) -> Result<Option<bool>, CliError> {
+    // A cluster tells its version, so its nodes need not be sent a query that they may not know.
+    if let Some(mut admin) = room::admin(store_addr, store.shardkv().timeout).await?
+        && admin.overview().await.registry.cluster_version() < ClusterVersion::V2
+    {
+        return Ok(None);
+    }
+    match store.has_unfinished_restore().await {
+        Err(RestoreError::Refused(RestoreRefusal::OldVersion)) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+/// Closes the store, and deletes what an earlier restore has left.
+async fn begin(store: &datastore::Client) -> Result<Restore, CliError> {
+    store.begin_restore().await.map_err(|error| match error {
+        RestoreError::Refused(RestoreRefusal::HasKeys) => CliError::new(
+            Exit::Refused,
+            "not applied: a client has just written, or an earlier restore had written all its keys; \
+             the store is open and keeps its keys",
+        ),
+        RestoreError::Denied(_) => error.into(),
+        error => {
+            let cause = error.to_string();
+            let cause = cause.trim_start_matches("not applied: ");
+            CliError::new(Exit::Unknown, format!("the store may be closed ({cause}): {REPEAT_OR_ABORT}"))
+        }
+    })
+}
+
+fn has_keys() -> CliError {
+    let hint = "restore into a new store, or use --force to write over its keys";
+    CliError::new(Exit::Refused, format!("{}: {hint}", RestoreRefusal::HasKeys))
+}
+
+fn old_version(store_addr: &StoreAddr) -> CliError {
+    let step = match store_addr {
+        StoreAddr::Cluster { .. } => "upgrade its nodes and run `synod finalize-upgrade`",
+        _ => "upgrade its nodes and restart them with --cluster-version 2",
+    };
+    let other_way = "use --force, which serves clients a part of the keys meanwhile";
+    CliError::new(Exit::Refused, format!("{}: {step}, or {other_way}", RestoreRefusal::OldVersion))
 }
 
 /// Pushes all keys of the backup in `file`. `path` names the backup in errors.
@@ -212,13 +328,20 @@ pub(crate) const HELP: &str = "\
 Examples:
   synod restore monday.backup
   zcat monday.backup.gz | synod restore -
+  synod restore --abort
 
 Start a new store first; it may have any number of nodes. The whole backup is verified before
 anything is written, so a pipe is first copied to a temporary file. A backup that clearly does not
 fit into the memory, the quota or the disk of a node is refused, with exit code 4.
 
-A restore is not atomic: admit clients afterwards, and repeat it with --force after a failure. Keys
-keep their deadlines, and versions and fencing tokens continue above those of the old store.";
+The store refuses all other clients until the restore has finished, also if this command is killed.
+Then repeat the command, which starts over, or give up with --abort. Keys keep their deadlines, and
+versions and fencing tokens continue above those of the old store.
+
+A store that has keys is refused without --force. With it, the store stays open: each key of the
+backup overwrites the present one, and the other keys stay. Clients see a mix of both until the end,
+their writes meanwhile may be overwritten, and their watches must start again. After a failure,
+nothing shows that keys are missing, so repeat the command.";
 
 pub(crate) const CHECK_HELP: &str = "\
 Examples:

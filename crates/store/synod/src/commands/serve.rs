@@ -19,7 +19,7 @@ use paxosrsm::{
     Builder, MultiPaxos, Server, consensus::UndecodableCommand, wal::storage::NodeStorage,
 };
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
-use protocol::{Gid, NodeId};
+use protocol::{ClusterVersion, Gid, NodeId};
 use tokio::time::{Instant, sleep};
 use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
@@ -119,6 +119,11 @@ pub(crate) struct ReplicaFlags {
     /// slows down failover.
     #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
     leader_lease: bool,
+    /// Turn the formats of this version on, once all nodes of the store run a release that has it.
+    /// An older release then refuses the directory [default: the directory's; the newest in a new store].
+    #[arg(long, env = "SYNOD_CLUSTER_VERSION", value_name = "VERSION")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(ClusterVersion::NEWEST.0)))]
+    cluster_version: Option<u16>,
 }
 
 /// The flags of `synod serve shardkv`, `txn2pc` and `datastore`.
@@ -490,6 +495,9 @@ impl ReplicaFlags {
             .network(security::network())
             .peer_service(peer_service(service, parts))
             .listen(listen.clone());
+        if let Some(version) = self.cluster_version {
+            builder = builder.cluster_version(ClusterVersion(version));
+        }
         for storage in storages {
             builder = builder.storage(storage);
         }

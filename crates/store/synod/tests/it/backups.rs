@@ -2,14 +2,16 @@
 
 use std::{fs, process::Stdio};
 
-use datastore::{MAX_KEY, MAX_VALUE};
+use datastore::{MAX_KEY, MAX_VALUE, Put};
 use process_cluster::Topology;
+use protocol::NodeId;
 use serde_json::Value;
 
 use crate::{
     harness::{
-        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE,
-        TestCluster, assert_fails, assert_ok, exit_code, json_lines, synod_path, wait_until,
+        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, TIMEOUT,
+        TestCluster, assert_fails, assert_not_serving, assert_ok, exit_code, json_lines,
+        synod_path, wait_until,
     },
     sharded::start_two_groups,
 };
@@ -108,6 +110,42 @@ fn existing_file_or_keys_need_force() {
     store.run_ok("restore saved --force");
     assert_eq!(store.run_ok("scan"), "k\told\nother\tkept");
     assert_eq!(store.run_json("backup saved --force")["keys"], 2);
+}
+
+/// Leaves what a restore leaves that is killed after its first key, `part`.
+fn interrupt_a_restore(store: &TestCluster) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = cluster::Client::connect(store.addr(NodeId(1)).as_str()).await.unwrap();
+        let restore = client.with_timeout(TIMEOUT).store().begin_restore().await.unwrap();
+        let put = Put { key: "part".into(), value: "v".into(), deadline: None };
+        restore.write(&[put]).await.unwrap();
+    });
+}
+
+#[test]
+fn unfinished_restore_refuses_clients_until_it_is_given_up_or_repeated() {
+    let store = TestCluster::one_node();
+    store.run_ok("put k saved");
+    store.run_ok("backup saved");
+    assert_eq!(store.run_json("restore --abort")["aborted"], false);
+    store.run_ok("delete k");
+
+    interrupt_a_restore(&store);
+    for line in ["get part", "put k v", "mset a 1 b 2", "scan", "backup other", "watch"] {
+        assert_fails(&store.run(line), EXIT_REFUSED, "a restore has not finished");
+    }
+    assert_not_serving(&store.run("status"), "synod restore --abort");
+    assert_eq!(store.run_json("restore --abort")["aborted"], true);
+    assert_eq!(store.run_ok("scan --count-only"), "0");
+
+    for repeat in ["restore saved", "restore saved --force"] {
+        interrupt_a_restore(&store);
+        store.run_ok(repeat);
+        assert_eq!(store.run_ok("scan"), "k\tsaved");
+        store.run_ok("delete k");
+    }
+    store.run_ok("status");
 }
 
 #[test]

@@ -1,0 +1,176 @@
+//! A restore that does not finish never looks like a store, whatever happens to the cluster meanwhile.
+
+use std::{assert_matches, time::Duration};
+
+use cluster::{Client, Error, KeyRange, backup::Put, health::HealthLevel, probe::client_obstacle};
+use datastore::{RESTORE_UNFINISHED, RestoreError, RestoreRefusal};
+use protocol::{Gid, Rng};
+use tokio::time::{sleep, timeout};
+
+use crate::simulation::{Simulation, TIMEOUT};
+
+const KEYS: usize = 300;
+
+/// Returns the keys of a backup, each of which has `name` as its prefix and its value.
+fn backup(name: &'static str) -> Vec<Put> {
+    let put =
+        |number| Put { key: format!("{name}/{number}").into(), value: name.into(), deadline: None };
+    (0..KEYS).map(put).collect()
+}
+
+async fn restore(client: &Client, name: &'static str) -> Result<(), RestoreError> {
+    let restore = client.store().begin_restore().await?;
+    for batch in backup(name).chunks(KEYS / 3) {
+        restore.write(batch).await?;
+    }
+    restore.finish().await
+}
+
+/// Returns the value of each key in the store.
+async fn values(client: &Client) -> Result<Vec<cluster::Bytes>, Error> {
+    Ok(client.list(KeyRange::default()).await?.into_values().map(|entry| entry.value).collect())
+}
+
+/// Checks that each kind of call is refused for the restore, and that operators are told.
+async fn assert_closed(simulation: &Simulation, client: &Client) {
+    let keys = || (0..8).map(|number| format!("first/{number}"));
+    let write_all = client.transaction(|txn| async move {
+        for key in keys() {
+            txn.put(key, "v");
+        }
+        Ok(())
+    });
+    let mut errors = vec![
+        write_all.await.unwrap_err(),
+        client.get_many(keys()).await.unwrap_err(),
+        client.watch(KeyRange::default(), None).await.err().unwrap(),
+        values(client).await.unwrap_err(),
+    ];
+    for key in keys() {
+        errors.push(client.get(key.clone()).await.unwrap_err());
+        errors.push(client.put(key, "v").await.unwrap_err());
+    }
+    for error in errors {
+        assert_eq!(error.to_string(), format!("not applied: {RESTORE_UNFINISHED}"));
+    }
+
+    assert!(client.store().backup().await.is_err(), "a part of a store was backed up");
+    assert_eq!(client_obstacle(client).await.unwrap(), RESTORE_UNFINISHED);
+    let report = simulation.inspect().await;
+    assert_eq!(report.health.level, HealthLevel::Alarm);
+    assert_eq!(report.findings[0], RESTORE_UNFINISHED);
+}
+
+#[virtual_time::test]
+async fn store_stays_closed_while_it_grows_and_restarts_until_a_repeat_has_finished() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let client = simulation.client().await.with_timeout(TIMEOUT);
+    let first = client.store().begin_restore().await.unwrap();
+    first.write(&backup("first")).await.unwrap();
+    assert_closed(&simulation, &client).await;
+
+    for machine in 4..=6 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(6, 2).await;
+    while !simulation.inspect().await.shards.unwrap().moving.is_empty() {
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert!(simulation.inspect().await.shards.unwrap().keys[&Gid(2)] > 0);
+    for machine in 1..=6 {
+        simulation.kill(machine).await;
+    }
+    for machine in 1..=6 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(6, 2).await;
+    assert_closed(&simulation, &client).await;
+
+    let second = client.store().begin_restore().await.unwrap();
+    let superseded = Err(RestoreError::Refused(RestoreRefusal::Superseded));
+    assert_eq!(first.write(&backup("first")).await, superseded);
+    assert_eq!(first.finish().await, superseded);
+    assert_closed(&simulation, &client).await;
+
+    second.write(&backup("second")).await.unwrap();
+    second.finish().await.unwrap();
+    assert_eq!(values(&client).await.unwrap(), ["second"; KEYS]);
+    assert_eq!(client_obstacle(&client).await, None);
+    assert_eq!(simulation.inspect().await.health.level, HealthLevel::Healthy);
+}
+
+#[virtual_time::test]
+async fn store_with_one_key_refuses_a_restore_and_stays_open() {
+    let simulation = Simulation::with(3, 1).await;
+    let client = simulation.client().await;
+    client.put("k", "kept").await.unwrap();
+    assert_matches!(
+        restore(&client, "first").await,
+        Err(RestoreError::Refused(RestoreRefusal::HasKeys))
+    );
+    assert_eq!(values(&client).await.unwrap(), ["kept"]);
+}
+
+/// Two restores begin at once, and each is interrupted at a random moment. Meanwhile a shard moves and a
+/// client writes. The operator then gives up whatever is unfinished.
+#[virtual_time::test]
+async fn interrupted_restores_leave_all_of_one_backup_or_nothing_and_keep_what_clients_wrote() {
+    let simulation = Simulation::with(6, 2).await;
+    let mut rng = Rng::new(net::random_nonce());
+    let mut clients = Vec::new();
+    for name in ["first", "second", "writer"] {
+        for machine in 1..=6 {
+            let latency = rng.between(Duration::from_millis(1), Duration::from_millis(9));
+            simulation.delay(name, &crate::simulation::host(machine), latency);
+        }
+        let client = Client::connect_over(simulation.network(name), "db1:7001").await.unwrap();
+        clients.push(client.with_timeout(TIMEOUT));
+    }
+    let [first, second, writer] = &clients[..] else { unreachable!() };
+    let master = writer.store().shardkv().environment().connections().unwrap().master().clone();
+    let mut master = shardmaster::Client::new(master, 1);
+
+    let mut outcomes = std::collections::BTreeSet::new();
+    for round in 0..40 {
+        let mut moment = |millis| rng.between(Duration::ZERO, Duration::from_millis(millis));
+        let [first_ends, second_begins, second_ends, write_at] =
+            [150, 150, 150, 400].map(&mut moment);
+        let (_, _, written, _) = tokio::join!(
+            timeout(first_ends, restore(first, "first")),
+            async {
+                sleep(second_begins).await;
+                timeout(second_ends, restore(second, "second")).await
+            },
+            async {
+                sleep(write_at).await;
+                writer.put("k", "written").await
+            },
+            master.change(shardmaster::Change::Move(
+                shardkv::ShardId(round / 2),
+                Gid(1 + u32::from(round % 2))
+            )),
+        );
+
+        // The steps that are still on their way arrive before the operator looks.
+        sleep(Duration::from_millis(100)).await;
+        if writer.store().has_unfinished_restore().await.unwrap() {
+            match writer.store().begin_restore().await {
+                Ok(abort) => abort.finish().await.unwrap(),
+                Err(error) => assert_eq!(error, RestoreRefusal::HasKeys.into()),
+            }
+        }
+
+        let mut found = values(writer).await.unwrap();
+        let has_written = found.extract_if(.., |value| value == "written").count() == 1;
+        assert_eq!(has_written, written.is_ok(), "round {round}: {written:?}");
+        let is_whole = found == ["first"; KEYS] || found == ["second"; KEYS];
+        assert!(is_whole || found.is_empty(), "round {round}: {} keys", found.len());
+        outcomes.insert((is_whole, has_written));
+
+        let keys = writer.list(KeyRange::default()).await.unwrap().into_keys();
+        for deleted in futures_util::future::join_all(keys.map(|key| writer.delete(key))).await {
+            deleted.unwrap();
+        }
+    }
+    assert!(outcomes.len() >= 3, "too few cases have occurred: {outcomes:?}");
+}
