@@ -4,6 +4,8 @@ use std::{fmt, process::Command};
 
 /// The environment variable from which a test reads its depth.
 const VARIABLE: &str = "SYNOD_DEPTH";
+/// The environment variable that names a file, which a test creates if it would do more at another depth.
+pub(crate) const MATTERS_VARIABLE: &str = "SYNOD_DEPTH_MATTERS";
 
 /// How many seeds the random tests run, and how far the model checks go.
 #[derive(Clone, Copy, Debug, Default, PartialEq, clap::ValueEnum)]

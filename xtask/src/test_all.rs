@@ -10,7 +10,9 @@ mod stamps;
 mod verdict;
 
 use std::{
-    env,
+    collections::BTreeMap,
+    env, fs,
+    path::PathBuf,
     sync::{
         atomic::{AtomicUsize, Ordering::Relaxed},
         mpsc::{self, RecvTimeoutError},
@@ -24,7 +26,7 @@ use verdict::Row;
 
 use crate::{
     BASE, LAYERS, STORE, Workspace,
-    depth::Depth,
+    depth::{Depth, MATTERS_VARIABLE},
     parallel::{self, Threads},
     process::{ProcessOutput, catch_interrupt, is_interrupted, isolate, run_with_timeout},
     programs::{self, LONG, Program, TIMING_PREFIX, Warnings},
@@ -52,8 +54,9 @@ pub(crate) struct Options {
     /// Run all seeds and full model checks, and the long scenarios: rolling restarts, chaos, the browser.
     #[arg(long)]
     long: bool,
-    /// Run only the test programs that have changed since they last passed.
-    #[arg(long, conflicts_with = "long")]
+    /// Skip the tests that are unchanged since they passed. After a plain run, `--long --changed` runs
+    /// only the tests that it has skipped or that have more to do at the full depth.
+    #[arg(long)]
     changed: bool,
 }
 
@@ -70,6 +73,13 @@ struct Job<'a> {
     /// `None` for the doctests, which cargo runs.
     program: Option<&'a Program>,
     name: String,
+}
+
+/// The result of a [`Job`].
+struct Finished {
+    output: ProcessOutput,
+    /// Whether the test would do more with `--long`.
+    has_more_to_do: bool,
 }
 
 /// Runs all tests, even after a failure. Returns false if one has failed.
@@ -147,7 +157,7 @@ fn test_programs(
     threads: Threads,
 ) -> Result<()> {
     let built_at = SystemTime::now();
-    let mut jobs = list_jobs(workspace, options, programs, rows)?;
+    let Plan { mut jobs, mut complete } = plan(workspace, options, programs, rows)?;
     // The tools have a few long simulations, which must not be the last to start.
     jobs.sort_by_key(|job| BASE.iter().chain(&STORE).any(|name| *name == rows[job.row].name));
     let (timing, others): (Vec<_>, Vec<_>) =
@@ -161,9 +171,20 @@ fn test_programs(
         output
     };
     let mut printed = 0;
-    let mut report = |job: &&Job<'_>, output: Result<ProcessOutput>| {
+    let mut report = |job: &&Job<'_>, finished: Result<Finished>| {
         ensure!(!is_interrupted(), "interrupted");
-        add_result(&mut rows[job.row], job, options.depth(), output);
+        let row = &mut rows[job.row];
+        let [passed_before, ..] = row.counts();
+        let has_more_to_do = finished.as_ref().is_ok_and(|finished| finished.has_more_to_do);
+        add_result(row, job, options.depth(), finished.map(|finished| finished.output));
+
+        let has_passed = row.counts()[0] > passed_before;
+        if has_passed
+            && !has_more_to_do
+            && let Some(program) = job.program
+        {
+            complete.entry(program.path.clone()).or_default().push(job.name.clone());
+        }
         for row in rows.iter().skip(printed).take_while(|row| row.pending == 0) {
             print!("{row}");
             printed += 1;
@@ -182,60 +203,77 @@ fn test_programs(
 
     for program in programs {
         if rows.iter().any(|row| row.name == program.package && row.has_passed()) {
-            stamps::write(workspace, program, built_at)?;
+            let complete = complete.remove(&program.path).unwrap_or_default();
+            stamps::write(workspace, program, built_at, &complete)?;
         }
     }
     Ok(())
 }
 
-/// Lists the jobs in the order of `rows`, and counts them there as pending.
-fn list_jobs<'a>(
+/// What is to run, and what needs not.
+#[derive(Default)]
+struct Plan<'a> {
+    /// The jobs, in the order of the rows.
+    jobs: Vec<Job<'a>>,
+    /// For the path of each unchanged program, the tests that have passed as they would with `--long`.
+    complete: BTreeMap<PathBuf, Vec<String>>,
+}
+
+/// Lists the jobs, and counts them in `rows` as pending.
+fn plan<'a>(
     workspace: &Workspace,
     options: &Options,
     programs: &'a [Program],
     rows: &mut [Row],
-) -> Result<Vec<Job<'a>>> {
-    let mut jobs = Vec::new();
+) -> Result<Plan<'a>> {
+    let mut plan = Plan::default();
     for (index, row) in rows.iter_mut().enumerate() {
         let job = |program, name| Job { row: index, program, name };
-        if row.name == DOCTESTS {
-            jobs.push(job(None, "the examples in all docs".to_owned()));
-        }
-        for program in programs {
-            if program.package != row.name {
-                continue;
-            }
-            let names = program.list(&[])?;
+        for program in
+            programs.iter().filter(|program| program.package == row.name).collect::<Vec<_>>()
+        {
+            let mut names = program.list(&[])?;
             if options.changed && stamps::is_unchanged(workspace, program).unwrap_or(false) {
-                row.skip("unchanged since they passed", names.len());
-            } else {
+                let complete = stamps::complete_tests(workspace, program)?;
+                let count = names.len();
+                names.retain(|name| options.long && !complete.contains(name));
+                row.skip("unchanged since they passed", count - names.len());
+                plan.complete.insert(program.path.clone(), complete);
+            }
+            if !names.is_empty() {
                 // An interrupted run must not leave the stamp of a program that has failed.
                 stamps::remove(workspace, program);
-                jobs.extend(names.into_iter().map(|name| job(Some(program), name)));
             }
+            plan.jobs.extend(names.into_iter().map(|name| job(Some(program), name)));
+        }
+        if row.name == DOCTESTS {
+            plan.jobs.push(job(None, "the examples in all docs".to_owned()));
         }
     }
 
-    for job in &jobs {
+    for job in &plan.jobs {
         rows[job.row].pending += 1;
     }
-    Ok(jobs)
+    Ok(plan)
 }
 
-fn run_job(workspace: &Workspace, options: &Options, job: &Job<'_>) -> Result<ProcessOutput> {
+fn run_job(workspace: &Workspace, options: &Options, job: &Job<'_>) -> Result<Finished> {
     let (mut command, arguments) = match job.program {
         Some(program) => (program.command(), vec![&*job.name, "--exact"]),
         None => (isolate(workspace.cargo("test")), vec!["--workspace", "--doc", "--no-fail-fast"]),
     };
     command.args(arguments).env_remove("RUST_TEST_NOCAPTURE");
     options.depth().apply(&mut command);
-    let output = run_with_timeout(&mut command, TIMEOUT)?;
+    let depth_matters = stamps::new_marker(workspace)?;
+    command.env(MATTERS_VARIABLE, &depth_matters);
+    let mut output = run_with_timeout(&mut command, TIMEOUT)?;
 
     // A test program tells why it ignores a test only when it is asked to run it.
     if options.long && output.stdout.contains(&format!("{} ... ignored, {LONG}\n", job.name)) {
-        return run_with_timeout(command.arg("--ignored"), TIMEOUT);
+        output = run_with_timeout(command.arg("--ignored"), TIMEOUT)?;
     }
-    Ok(output)
+    let does_depth_matter = fs::remove_file(depth_matters).is_ok();
+    Ok(Finished { output, has_more_to_do: does_depth_matter && !options.long })
 }
 
 /// Adds the result of `job` to its row. After a failure, shows the end of its output.

@@ -67,3 +67,25 @@ fn plain_run_is_shallow_and_long_run_has_full_depth() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn long_run_of_unchanged_tests_adds_only_what_the_plain_run_has_left() -> Result<()> {
+    let tests = r#"
+        use std::io::Write;
+        #[test] fn same_at_each_depth() {}
+        #[test] fn has_seeds() { std::fs::write(std::env::var("SYNOD_DEPTH_MATTERS").unwrap(), "").unwrap() }
+        #[test] fn needs_root() { writeln!(std::io::stderr(), "skipped: needs_root: no root").unwrap() }
+        #[test] #[ignore = "long"] fn long() {}"#;
+    let (_folder, workspace) = workspace(&[("wal", tests), ("synod", "#[test] fn a() {}")])?;
+    fs::write(workspace.root.join("README.md"), "")?;
+    fs::create_dir(workspace.root.join("docs"))?;
+    let long_changed = Options { long: true, changed: true };
+
+    assert_eq!(counts(&workspace, &Options::default())?[0], "wal [2, 0, 2]");
+    assert_eq!(counts(&workspace, &long_changed)?[..2], ["wal [2, 0, 2]", "synod [0, 0, 1]"]);
+    assert_eq!(counts(&workspace, &long_changed)?[0], "wal [0, 0, 4]");
+
+    fs::write(workspace.root.join("crates/wal/lib.rs"), format!("{tests}\n"))?;
+    assert_eq!(counts(&workspace, &long_changed)?[0], "wal [3, 0, 1]");
+    Ok(())
+}

@@ -45,7 +45,9 @@ impl Row {
     }
 
     pub(super) fn skip(&mut self, reason: &str, count: usize) {
-        *self.skipped.entry(reason.to_owned()).or_default() += count;
+        if count > 0 {
+            *self.skipped.entry(reason.to_owned()).or_default() += count;
+        }
     }
 
     /// Returns the numbers of passed, failed and skipped tests.

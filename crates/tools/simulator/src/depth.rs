@@ -3,10 +3,13 @@
 //! The environment variable `SYNOD_DEPTH` chooses the [`Depth`] of all tests. `SYNOD_SEED` replaces
 //! the seeds of a test with a single one.
 
-use std::{env, ops::Range};
+use std::{env, fs::File, ops::Range, sync::Once};
 
 /// The variable that names the depth: `shallow`, `full`, `soak`, or `soak:ROUND`.
 const DEPTH: &str = "SYNOD_DEPTH";
+/// The variable that names a file, which a test creates if it would do more at another depth. All other
+/// tests need not run again at the full depth once they have passed a shallow run.
+const DEPTH_MATTERS: &str = "SYNOD_DEPTH_MATTERS";
 /// The variable that names the only seed to run.
 const SEED: &str = "SYNOD_SEED";
 
@@ -65,6 +68,20 @@ impl Depth {
 /// If `SYNOD_DEPTH` names no depth.
 #[must_use]
 pub fn depth() -> Depth {
+    note_that_depth_matters();
+    chosen_depth()
+}
+
+fn note_that_depth_matters() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        if let Some(path) = env::var_os(DEPTH_MATTERS) {
+            File::create(path).expect("the test's runner has made room for this file");
+        }
+    });
+}
+
+fn chosen_depth() -> Depth {
     let Ok(text) = env::var(DEPTH) else { return Depth::Full };
     Depth::parse(&text).unwrap_or_else(|| {
         panic!("{DEPTH} must be shallow, full, soak or soak:ROUND, not {text:?}")
@@ -80,7 +97,7 @@ pub fn is_shallow() -> bool {
 /// Returns whether the [`depth`] is that of a soak round.
 #[must_use]
 pub fn is_soak() -> bool {
-    matches!(depth(), Depth::Soak { .. })
+    matches!(chosen_depth(), Depth::Soak { .. })
 }
 
 /// Returns the only seed to run, if a single one is being replayed.
@@ -105,8 +122,13 @@ pub fn has_few_seeds() -> bool {
 /// Returns the seeds of the running test, which has `count` of them at full depth.
 #[must_use]
 pub fn seed_range(count: u64) -> Range<u64> {
-    match replayed_seed() {
-        Some(seed) => seed..seed + 1,
-        None => depth().seeds(count),
+    if let Some(seed) = replayed_seed() {
+        return seed..seed + 1;
     }
+
+    let seeds = chosen_depth().seeds(count);
+    if seeds != Depth::Full.seeds(count) {
+        note_that_depth_matters();
+    }
+    seeds
 }

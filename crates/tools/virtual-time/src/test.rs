@@ -29,8 +29,8 @@ use crate::{
 const CHILD_SEED: &str = "SYNOD_VIRTUAL_TIME_SEED";
 /// The start of the line in which a child process reports its outcome.
 const OUTCOME: &str = "outcome in virtual time: ";
-/// A shallow run repeats one test in this many. At the other depths, each test is repeated.
-const TESTS_PER_SHALLOW_REPEAT: u64 = 8;
+/// One run in this many is repeated. A soak and a replay repeat each.
+const RUNS_PER_REPEAT: u64 = 8;
 
 /// What a run that has passed tells its parent.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -54,8 +54,8 @@ enum Output {
 ///
 /// # Panics
 ///
-/// If `test` panics, starts a thread, or does not [repeat](assert_repeats). A shallow run checks the last
-/// only for a sample of the tests. Also if a test calls this function a second time.
+/// If `test` panics, starts a thread, or does not [repeat](assert_repeats). Outside a soak or a replay, the last is
+/// checked only for a sample of the runs. Also if a test calls this function a second time.
 pub fn seeds<T, F>(count: u64, test: impl FnOnce(u64) -> F) -> Vec<T>
 where
     F: Future<Output = T>,
@@ -82,11 +82,12 @@ pub fn assert_repeats<F: Future<Output: Serialize>>(seed: u64, test: impl FnOnce
 fn start_seeds(count: u64) -> Vec<Value> {
     let mut hasher = DefaultHasher::new();
     test_name().hash(&mut hasher);
-    let is_in_sample = hasher.finish().is_multiple_of(TESTS_PER_SHALLOW_REPEAT);
+    let is_in_sample =
+        |seed: u64| hasher.finish().wrapping_add(seed).is_multiple_of(RUNS_PER_REPEAT);
 
     simulator::seeds(count, |seed| {
         let outcome = start_child(seed, Output::Shown);
-        if is_in_sample || !simulator::is_shallow() {
+        if is_in_sample(seed) || simulator::is_soak() || simulator::is_replay() {
             assert_same_again(seed, &outcome);
         }
         outcome.result

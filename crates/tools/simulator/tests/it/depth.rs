@@ -27,3 +27,24 @@ fn environment_chooses_the_depth() {
         assert!(printed.contains(expected), "{depth}: {printed}");
     }
 }
+
+#[test]
+#[ignore = "a part of the next test"]
+fn one_seed_is_run() {
+    assert!(!simulator::seed_range(1).is_empty());
+}
+
+#[test]
+fn only_a_test_that_depends_on_the_depth_says_so() {
+    for (test, does_matter) in
+        [("depth::seeds_are_printed", true), ("depth::one_seed_is_run", false)]
+    {
+        let file = format!("{}/depth-matters-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+        let mut run = std::process::Command::new(std::env::current_exe().unwrap());
+        run.args([test, "--exact", "--ignored"])
+            .env("SYNOD_DEPTH", "shallow")
+            .env("SYNOD_DEPTH_MATTERS", &file);
+        assert!(run.env_remove("SYNOD_SEED").output().unwrap().status.success());
+        assert_eq!(std::fs::remove_file(file).is_ok(), does_matter, "{test}");
+    }
+}
