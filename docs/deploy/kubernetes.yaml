@@ -73,7 +73,7 @@ spec:
       containers:
         - name: synod
           # Build the Containerfile, push it, and name it here.
-          image: registry.example.com/synod:0.1.0
+          image: registry.example.com/synod:0.2.0
           args:
             - start
             # If the pods have only IPv6 addresses, listen on [::] instead.
