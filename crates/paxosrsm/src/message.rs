@@ -258,7 +258,7 @@ impl<R> From<InvalidRequest> for Reply<R> {
     }
 }
 
-/// The cause for which a scheduler has [refused](crate::scheduler::Action::Refuse) a request.
+/// The cause for which a scheduler has [refused](crate::scheduler::Action::RejectForGood) a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unavailable(pub String);
 impl Immediate for Unavailable {

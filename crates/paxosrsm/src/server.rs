@@ -248,10 +248,13 @@ pub(crate) async fn start<E: ConsensusEngine>(
         others.remove(&me);
         parent = Some(Parent { service: INFO_SERVICE, addrs: others.into_iter().collect() });
     }
-    let (identity, default_version) = match (cluster, &parent) {
-        (None, None) => (Identity::founder(me), ClusterVersion::NEWEST),
-        (cluster, _) => (Identity::server(cluster, me), ClusterVersion::V1),
+    let identity = match (cluster, &parent) {
+        (None, None) => Identity::founder(me),
+        (cluster, _) => Identity::server(cluster, me),
     };
+    // A founder that has logged something may have begun its founding under an older release.
+    let is_new_cluster = cluster.is_none() && parent.is_none() && !first.storage.cluster.is_used();
+    let default_version = if is_new_cluster { ClusterVersion::NEWEST } else { ClusterVersion::V1 };
 
     // With port 0, the node's address is known only once the node listens.
     let own = addrs.get_mut(&me).expect("the builder has checked the members");

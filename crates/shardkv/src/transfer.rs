@@ -86,7 +86,7 @@ pub enum TransferItem {
     Change(Change),
     /// What a wrapper of the group knows of the shard. The wrapper adds it to the last chunk, and reads it
     /// there. Since cluster version 2.
-    Note(Bytes),
+    Metadata(Bytes),
 }
 
 /// A part of a shard, installed with one log entry.
@@ -327,7 +327,7 @@ impl<A: Attachment> Shard<A> {
                 is_valid_write(&change.key, change.write.size(), change.version)
             }
             TransferItem::Deleted(key) => owns_key(key),
-            TransferItem::Session(_) | TransferItem::Note(_) => true,
+            TransferItem::Session(_) | TransferItem::Metadata(_) => true,
             TransferItem::Attachment(bytes) => {
                 decode(bytes).is_some_and(|item| A::is_valid(&item, &owns_key))
             }
@@ -344,7 +344,7 @@ impl<A: Attachment> Shard<A> {
             TransferItem::Deleted(key) => self.table.install(key, None),
             TransferItem::Change(change) => self.table.install_change(change),
             TransferItem::Session(item) => self.sessions.install(item),
-            TransferItem::Note(_) => {}
+            TransferItem::Metadata(_) => {}
             TransferItem::Attachment(bytes) => {
                 self.attachment.install(decode(&bytes).expect("the item is valid"));
             }

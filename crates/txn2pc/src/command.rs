@@ -146,11 +146,17 @@ impl Command {
         write.op.key()
     }
 
-    /// Returns the shard to which this command adds a chunk. After the last chunk, the shard is served.
+    /// Returns the incoming shard that the group may serve after this command: one to which it adds a
+    /// chunk, or one that it starts without keys.
     #[must_use]
     pub fn incoming_shard(&self) -> Option<ShardId> {
         let Self::Shardkv(shardkv::Command::Migrator(command)) = self else { return None };
-        if let MigratorCommand::Install { shard, .. } = command { Some(*shard) } else { None }
+        match command {
+            MigratorCommand::Install { shard, .. } | MigratorCommand::StartEmpty { shard, .. } => {
+                Some(*shard)
+            }
+            _ => None,
+        }
     }
 
     /// Returns whether the command's ids, participant list and sizes are valid.

@@ -67,10 +67,10 @@ impl<C: Consensus> Replica<C> {
                     fx.reply_immediately(responder, ClientReply::local(result));
                 }
             }
-            Action::Refuse(request, cause) if self.is_leader() && !request.is_local => {
+            Action::RejectForGood(request, cause) if self.is_leader() && !request.is_local => {
                 fx.reply_immediately(request.responder, Unavailable(cause.to_owned()));
             }
-            Action::Reject(request) | Action::Refuse(request, _) => {
+            Action::Reject(request) | Action::RejectForGood(request, _) => {
                 let error = if self.is_leader() {
                     RequestError::Busy
                 } else {

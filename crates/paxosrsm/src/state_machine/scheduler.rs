@@ -184,7 +184,7 @@ pub enum Action {
     /// Tell the client to try again: with `Busy`, or with `NotLeader` if this replica does not lead.
     Reject(Pending),
     /// Tell the client to give up, for this cause. A client of release 0.1 gets `Busy`.
-    Refuse(Pending, &'static str),
+    RejectForGood(Pending, &'static str),
     /// Send this message to [another task](crate::message::Output::Notification) of this process.
     Notify(Bytes),
 }

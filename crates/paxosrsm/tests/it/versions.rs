@@ -60,3 +60,14 @@ async fn unknown_version_is_refused() {
     assert!(error.contains("does not know cluster version 99: choose 1 to 2"), "{error}");
     assert_eq!(stored(&group, 1), ClusterVersion::V1);
 }
+
+#[virtual_time::test]
+async fn founder_that_has_begun_under_the_older_release_keeps_its_version() {
+    let mut group = Group::new();
+    let waiting = start_at(&mut group, 1, ClusterVersion::V1).await;
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    waiting.shutdown().await.unwrap();
+
+    let _restarted = group.start::<Tally>(1).await;
+    assert_eq!(stored(&group, 1), ClusterVersion::V1);
+}

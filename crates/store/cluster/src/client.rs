@@ -13,8 +13,9 @@ use datastore::{
 use futures_util::future::select_ok;
 use lockmgr::{LockerOptions, Session};
 use net::{Addr, Network, TcpNetwork, random_nonce};
-use protocol::ClusterId;
-use txn2pc::{Query, Txn, layer::ShardRequest};
+use protocol::{ClusterId, Gid, Time};
+use shardkv::{GroupQuery, Query, QueryResult};
+use txn2pc::{Txn, layer::ShardRequest};
 
 use crate::{AdminError, discover, registry::FIRST_SET};
 
@@ -111,11 +112,11 @@ impl Client {
         self
     }
 
-    /// Waits until the leader of any group has served a read of no keys to this client.
+    /// Waits until the leader of any group that has shards has served a read of no keys to this client.
     ///
     /// # Errors
     ///
-    /// If none has within `time_limit`, or if all refuse their clients, as during a restore.
+    /// If none has within `time_limit`, or if the first that answers refuses its clients, as during a restore.
     pub async fn reaches_a_group(&self, time_limit: Duration) -> Result<(), Error> {
         let mut store = self.store.shardkv().clone();
         store.timeout = time_limit;
@@ -128,10 +129,10 @@ impl Client {
 
         // The map may be from before the first join. Asking for a group that it lacks renews it.
         let gids: BTreeSet<_> = map.groups.keys().copied().chain([FIRST_SET]).collect();
-        let read = |gid| ShardRequest::GroupQuery(gid, Query::Read(Vec::new()));
-        let ask = |gid| Box::pin(store.request(read(gid), deadline));
-        select_ok(gids.into_iter().map(ask)).await?;
-        Ok(())
+        let (answer, _) =
+            select_ok(gids.into_iter().map(|gid| Box::pin(read_no_keys(&store, gid, deadline))))
+                .await?;
+        Ok(answer?)
     }
 
     /// Returns the value of `key`.
@@ -261,5 +262,25 @@ impl Client {
         let options = LockerOptions::session(lease);
         let timeout = self.transactions.timeout;
         Ok(Session::open(self.locks.clone(), options, timeout, random_nonce()).await?)
+    }
+}
+
+/// Returns how group `gid` answers a client's read. Fails if the group is silent, or has no shard: such a
+/// group says nothing about the store, because a restore does not close it.
+async fn read_no_keys(
+    store: &shardkv::Client,
+    gid: Gid,
+    deadline: Time,
+) -> Result<Result<(), shardkv::Error>, shardkv::Error> {
+    let overview = store.request(GroupQuery { gid, query: Query::Overview }, deadline).await?;
+    if !matches!(overview, Some(QueryResult::Overview(own)) if !own.serving.is_empty()) {
+        return Err(shardkv::Error::Unreachable(format!(": {gid} serves no shard")));
+    }
+
+    let read = ShardRequest::GroupQuery(gid, txn2pc::Query::Read(Vec::new()));
+    match store.request(read, deadline).await {
+        Ok(_) => Ok(Ok(())),
+        Err(refusal @ shardkv::Error::Unavailable(_)) => Ok(Err(refusal)),
+        Err(error) => Err(error),
     }
 }

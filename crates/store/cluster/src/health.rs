@@ -818,7 +818,7 @@ pub struct ShardCounts {
     pub without_space: usize,
     /// One of these shards.
     pub example_without_space: Option<ShardId>,
-    /// The shards that a restore has closed.
+    /// The shards of the groups that a restore has closed.
     pub closed: usize,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
     pub moving: Option<usize>,

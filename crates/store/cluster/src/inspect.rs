@@ -13,11 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use datastore::RestorePhase;
 use futures_util::future::join_all;
 use net::{Addr, CallError, ClientError, Identity, Network, deadline_after};
 use paxosrsm::{Codec, client::RetryingClient, message::NodeStatus};
-use protocol::{ClusterId, ClusterVersion, Gid, NodeId};
+use protocol::{ClusterId, Gid, NodeId};
 use shardkv::{Query, QueryResult, ShardId, ShardMap};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -92,7 +91,7 @@ pub async fn cluster(
     };
     let up: Vec<_> = registry.nodes.keys().copied().filter(|node| view.is_up(*node)).collect();
     let (sharded, (registry_group, _), (locks, _), remarks, _) = tokio::join!(
-        inspect_sharded(&store, Some(registry.cluster_version()), limits),
+        inspect_sharded(&store, limits),
         inspect(GroupId::Registry, Bytes::new()),
         inspect(GroupId::Locks, lock_query()),
         join_all(up.into_iter().map(|node| connections.remarks(registry, node))),
@@ -158,7 +157,7 @@ async fn test_links(
 /// Inspects a shardmaster and its groups. `time_limit` applies to each step.
 pub async fn sharded(store: &shardkv::Connections, time_limit: Duration) -> Report {
     let ShardedStatus { groups, counts, shards } =
-        inspect_sharded(store, None, Limits::new(time_limit)).await;
+        inspect_sharded(store, Limits::new(time_limit)).await;
     let report = Report::new(health::of_sharded(&groups, counts));
 
     let with_ids = groups.iter().map(|group| (group_id(group.gid), group));
@@ -340,15 +339,9 @@ struct ShardedStatus {
 
 /// Inspects a sharded store. Every migration leaves a shard unserved briefly, so the inspection is
 /// repeated until each shard was seen to be served, or until [`HANDOVER_TIMEOUT`].
-///
-/// `version` is that of a cluster. A layer that runs alone does not tell its version.
-async fn inspect_sharded(
-    store: &shardkv::Connections,
-    version: Option<ClusterVersion>,
-    limits: Limits,
-) -> ShardedStatus {
+async fn inspect_sharded(store: &shardkv::Connections, limits: Limits) -> ShardedStatus {
     let mut served = BTreeSet::new();
-    let mut status = inspect_groups(store, version, &mut served, limits).await;
+    let mut status = inspect_groups(store, &mut served, limits).await;
 
     let deadline = Instant::now() + limits.step.min(HANDOVER_TIMEOUT);
     while status.counts.unserved > 0
@@ -359,7 +352,7 @@ async fn inspect_sharded(
             break;
         }
         sleep(WAIT_INTERVAL).await;
-        status = inspect_groups(store, version, &mut served, limits).await;
+        status = inspect_groups(store, &mut served, limits).await;
     }
     status
 }
@@ -367,7 +360,6 @@ async fn inspect_sharded(
 /// Inspects the shardmaster and each group once, and adds the shards that they serve to `served`.
 async fn inspect_groups(
     store: &shardkv::Connections,
-    version: Option<ClusterVersion>,
     served: &mut BTreeSet<ShardId>,
     limits: Limits,
 ) -> ShardedStatus {
@@ -403,20 +395,18 @@ async fn inspect_groups(
         let connections = store.group(gid, map);
         let (mut group, result) =
             inspect_group(gid, connections.clone(), query.clone(), limits).await;
-        let closed = if group.can_read {
-            count_closed(connections, map, version, limits).await
-        } else {
-            None
-        };
+        let is_closed = if group.can_read { is_closed(connections, limits).await } else { None };
         // A group that does not say whether it is closed may refuse all its clients.
-        group.can_read = closed.is_some();
-        (group, result, closed.unwrap_or_default())
+        group.can_read = is_closed.is_some();
+        (group, result, is_closed == Some(true))
     };
-    for (group, result, closed) in join_all(gids.map(inspect)).await {
-        status.counts.closed += closed;
+    for (group, result, is_closed) in join_all(gids.map(inspect)).await {
         if let Some(QueryResult::Overview(own)) = result.as_ref().and_then(Codec::decode) {
             served.extend(own.serving.iter().map(|(shard, _)| *shard));
             status.count_shards(map, &group, &own);
+            if is_closed {
+                status.counts.closed += own.serving.len();
+            }
             if overview.as_ref().is_some_and(|overview| has_lost_data(overview, group.gid, &own)) {
                 status.counts.lost += map.shards_of(group.gid).count();
             }
@@ -429,34 +419,23 @@ async fn inspect_groups(
     status
 }
 
-/// Returns how many shards of a group a restore has closed, or `None` if the group does not answer.
-async fn count_closed(
+/// Returns whether a restore has closed a group, or `None` if the group does not answer. It tries a read of
+/// no keys, which every release knows.
+async fn is_closed(
     group: paxosrsm::client::Connections<shardkv::Group>,
-    map: &ShardMap,
-    version: Option<ClusterVersion>,
     limits: Limits,
-) -> Option<usize> {
+) -> Option<bool> {
     let mut client = RetryingClient::new(group, SEED);
-    let has_restores = match version {
-        Some(version) => version >= ClusterVersion::V2,
-        None => {
-            let layer = client.query(Query::TopLayer.to_bytes(), limits.step).await.ok()?;
-            QueryResult::decode(&layer) == Some(QueryResult::TopLayer(datastore::LAYER))
-        }
-    };
-    if !has_restores {
-        return Some(0);
+    let layer = client.query(Query::TopLayer.to_bytes(), limits.step).await.ok()?;
+    if QueryResult::decode(&layer) != Some(QueryResult::TopLayer(datastore::LAYER)) {
+        return Some(false);
     }
 
-    let query = datastore::Query::Marks(map.shards().map(|(shard, _)| shard).collect());
-    let result = match client.query(query.to_bytes(), limits.step).await {
-        Ok(result) => result,
-        // The group has version 1.
-        Err(ClientError::Malformed) => return Some(0),
-        Err(_) => return None,
-    };
-    let datastore::QueryResult::Marks(marks) = Codec::decode(&result)? else { return Some(0) };
-    Some(marks.iter().filter(|(_, mark)| mark.phase != RestorePhase::Open).count())
+    match client.query(txn2pc::Query::Read(Vec::new()).to_bytes(), limits.step).await {
+        Ok(_) => Some(false),
+        Err(ClientError::Unavailable(_)) => Some(true),
+        Err(_) => None,
+    }
 }
 
 impl ShardedStatus {

@@ -109,7 +109,7 @@ pub struct NodeFile {
     pub registry: Registry,
     /// The highest cluster version that a registry of this node has had. It is the file's format version.
     #[serde(skip)]
-    pub version: ClusterVersion,
+    pub cluster_version: ClusterVersion,
 }
 
 impl NodeFile {
@@ -139,7 +139,7 @@ impl NodeFile {
             return Err(corrupt());
         }
         let file = record::decode(body).map_err(|_| corrupt())?;
-        Ok(Self { version: ClusterVersion(found as u16), ..file })
+        Ok(Self { cluster_version: ClusterVersion(found as u16), ..file })
     }
 
     /// Returns the bytes of the file: `"SYNODNOD" version:u32 checksum:u32 record`. The integers are
@@ -148,7 +148,7 @@ impl NodeFile {
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         record::encode(self, &mut body);
-        let version = u32::from(self.version.0);
+        let version = u32::from(self.cluster_version.0);
         [MAGIC, &version.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
     }
 }

@@ -12,7 +12,7 @@ use txn2pc::TxnId;
 use crate::{
     store::{
         backup::{BackupCommand, BackupQuery, BackupReply},
-        restore::{Mark, RestoreCommand},
+        restore::{RestoreCommand, RestoreMark},
     },
     watch::{Changes, ChangesQuery},
 };
@@ -63,7 +63,7 @@ pub enum Response {
     /// as `Busy`.
     Paused,
     /// The marks of those of a restore's shards that this group serves.
-    Marks(Vec<(ShardId, Mark)>),
+    Marks(Vec<(ShardId, RestoreMark)>),
     /// The response to a command of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Response),
@@ -81,6 +81,8 @@ pub enum Query {
     Backup(BackupQuery),
     /// Reads how far a restore has come in these shards. Since cluster version 2.
     Marks(Vec<ShardId>),
+    /// Asks whether the group is closed. Only the leader reads it, before it refuses a client for good.
+    IsClosed,
     /// A query of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Query),
@@ -101,9 +103,11 @@ pub enum QueryResult {
     /// This prepared transaction holds a write lock on the start key of a scan. The leader waits for it.
     Blocked(TxnId),
     /// The marks of those of the query's shards that this group serves.
-    Marks(Vec<(ShardId, Mark)>),
+    Marks(Vec<(ShardId, RestoreMark)>),
     /// The group is closed for a restore. The leader refuses the query.
     Closed,
+    /// The group is not closed.
+    Open,
     /// The result of a query of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::QueryResult),
@@ -131,7 +135,7 @@ impl Query {
             Self::Scan(shards, scan) => is_shard_list(shards) && scan.range.is_within_limits(),
             Self::Changes(query) => is_shard_list(&query.after) && query.range.is_within_limits(),
             Self::Marks(shards) => is_shard_list(shards),
-            Self::Backup(_) | Self::Txn2pc(_) => true,
+            Self::Backup(_) | Self::IsClosed | Self::Txn2pc(_) => true,
         }
     }
 }

@@ -63,7 +63,7 @@ pub use shardkv::{Error, Expect};
 pub use store::{
     Store,
     backup::MAX_PAUSE,
-    restore::{Mark, Put, RESTORE_UNFINISHED, RestoreId, RestorePhase},
+    restore::{Put, RESTORE_UNFINISHED, RestoreId, RestoreMark, RestorePhase},
     watch::MAX_HISTORY_BYTES,
 };
 pub use table::{

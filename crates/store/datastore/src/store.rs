@@ -108,6 +108,8 @@ impl<P: Lower> StateMachine for Store<P> {
                 Some(hints) => QueryResult::WrongGroup(hints),
                 None => QueryResult::Marks(self.marks(&shards)),
             },
+            Query::IsClosed if self.is_closed() => QueryResult::Closed,
+            Query::IsClosed => QueryResult::Open,
             Query::Txn2pc(query) => self.query_below(query).into(),
         }
     }
@@ -139,6 +141,7 @@ impl<P: Lower> StateMachine for Store<P> {
             Query::Scan(..) | Query::Changes(_) => {}
             Query::Backup(_) => caller.require(Role::Admin)?,
             Query::Marks(_) => require_version(caller, ClusterVersion::V2)?,
+            Query::IsClosed => return Err(Malformed.into()),
             Query::Txn2pc(query) => P::validate_query(caller, query)?,
         }
         if !query.is_within_limits() {

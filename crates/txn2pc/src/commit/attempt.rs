@@ -164,7 +164,10 @@ impl TxnAttempt {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        let has_failed = matches!(result, RequestResult::Timeout | RequestResult::NoSpace(_));
+        let has_failed = matches!(
+            result,
+            RequestResult::Timeout | RequestResult::NoSpace(_) | RequestResult::Unavailable(_)
+        );
         let mut requests = match &mut self.driver {
             Driver::Coordinator(coordinator) => coordinator.on_result(id, result, by_owner),
             Driver::Resolver(resolver) => resolver.on_result(id, result, by_owner),

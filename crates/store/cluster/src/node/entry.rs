@@ -373,7 +373,7 @@ fn new_file(id: NodeId, entry: NodeEntry, registry: Registry) -> NodeFile {
         disk: entry.disk,
         address: entry.address,
         replicas: BTreeSet::new(),
-        version: registry.cluster_version(),
+        cluster_version: registry.cluster_version(),
         registry,
     }
 }

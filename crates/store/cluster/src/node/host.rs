@@ -86,7 +86,7 @@ struct FoundAddress {
 impl Host {
     pub(super) fn new(config: Config, router: Arc<Router>, instance: u64, file: &NodeFile) -> Self {
         let identity = Identity::fixed(file.registry.cluster, file.id);
-        identity.raise_version(file.version);
+        identity.raise_version(file.cluster_version);
         Self {
             connections: Connections::new(&config.network, &identity),
             budget: config.memory.as_ref().map(MemoryLimit::budget).unwrap_or_default(),

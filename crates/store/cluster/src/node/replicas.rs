@@ -112,9 +112,9 @@ impl Replicas {
     /// Saves a newer registry, and deletes and creates replicas as it says.
     async fn adopt(&mut self, registry: Registry) -> Result<(), NodeError> {
         let missing = self.groups_to_create(&registry).await?;
-        let version = self.file.version.max(registry.cluster_version());
-        let is_saved =
-            registry.version == self.file.registry.version && version == self.file.version;
+        let cluster_version = self.file.cluster_version.max(registry.cluster_version());
+        let is_saved = registry.version == self.file.registry.version
+            && cluster_version == self.file.cluster_version;
         if is_saved && missing.is_empty() {
             return Ok(());
         }
@@ -137,7 +137,7 @@ impl Replicas {
         }
 
         // Saving the file also deletes the subdirectories that it no longer lists.
-        let mut file = NodeFile { registry, version, ..self.file.clone() };
+        let mut file = NodeFile { registry, cluster_version, ..self.file.clone() };
         let save = move |dir: DataDir| -> Result<NodeFile, NodeError> {
             dir.save(&file)?;
             for group in missing {
@@ -204,7 +204,7 @@ impl Replicas {
         }
 
         for (group, storage) in storages {
-            match open(&self.host, group, storage, self.file.version).await {
+            match open(&self.host, group, storage, self.file.cluster_version).await {
                 Ok(replica) => {
                     self.running.insert(group, replica);
                 }
@@ -220,7 +220,7 @@ impl Replicas {
     /// Lets the node use the cluster version of its file. All subdirectories get that version before any
     /// server uses it.
     async fn raise_version(&self) -> Result<(), NodeError> {
-        let NodeFile { id, version, .. } = self.file;
+        let NodeFile { id, cluster_version: version, .. } = self.file;
         if self.host.identity.version() >= version {
             return Ok(());
         }

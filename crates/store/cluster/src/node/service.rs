@@ -142,7 +142,7 @@ async fn finalize(host: &Host, version: ClusterVersion) -> Result<Reply, String>
     host.adopt(&registry);
 
     // The registry cannot make this check alone, because an old replica would stop at the command. The
-    // command names the registry that was checked, so it has no effect after any later report.
+    // command names the registry that was checked, so the version does not rise after any later report.
     if registry.cluster_version() < version && registry.ready_version() >= version {
         let command = Command { version: registry.version, change: Change::Finalize(version) };
         if host.connections.submit(&book, None, &command).await == Some(Ok(())) {

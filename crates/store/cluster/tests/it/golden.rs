@@ -313,10 +313,13 @@ fn files_match_golden_bytes() {
         address,
         replicas,
         registry: registry(),
-        version: ClusterVersion::V1,
+        cluster_version: ClusterVersion::V1,
     };
     golden.add("node", &file.encode());
-    golden.add("node of version 2", &NodeFile { version: ClusterVersion::V2, ..file }.encode());
+    golden.add(
+        "node of version 2",
+        &NodeFile { cluster_version: ClusterVersion::V2, ..file }.encode(),
+    );
 
     golden.section("a backup: magic, version, header, a key without and with a deadline, trailer");
     let summary = datastore::BackupSummary { keys: 2, last_version: Version(300) };

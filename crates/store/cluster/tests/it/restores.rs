@@ -3,11 +3,15 @@
 use std::{assert_matches, time::Duration};
 
 use cluster::{Client, Error, KeyRange, backup::Put, health::HealthLevel, probe::client_obstacle};
-use datastore::{RESTORE_UNFINISHED, RestoreError, RestoreRefusal};
+use datastore::{
+    Command, RESTORE_UNFINISHED, RestoreError, RestoreId, RestoreRefusal,
+    internals::{RestoreCommand, RestoreStep, ShardCommand},
+};
 use protocol::{Gid, Rng};
+use shardkv::ShardId;
 use tokio::time::{sleep, timeout};
 
-use crate::simulation::{Simulation, TIMEOUT};
+use crate::simulation::{Simulation, TIMEOUT, host};
 
 const KEYS: usize = 300;
 
@@ -24,6 +28,19 @@ async fn restore(client: &Client, name: &'static str) -> Result<(), RestoreError
         restore.write(batch).await?;
     }
     restore.finish().await
+}
+
+/// Sends one step of a first restore to these `shards` only.
+async fn send(client: &Client, shards: Vec<ShardId>, step: RestoreStep) {
+    let id = RestoreId { number: 1, nonce: 0 };
+    let command = Command::Restore(RestoreCommand { id, shards: shards.clone(), step });
+    let store = client.store().shardkv();
+    store.request(ShardCommand { shards, command }, store.deadline()).await.unwrap();
+}
+
+fn shardmaster_of(client: &Client) -> shardmaster::Client {
+    let connections = client.store().shardkv().environment().connections().unwrap();
+    shardmaster::Client::new(connections.master().clone(), 1)
 }
 
 /// Returns the value of each key in the store.
@@ -100,6 +117,61 @@ async fn store_stays_closed_while_it_grows_and_restarts_until_a_repeat_has_finis
 }
 
 #[virtual_time::test]
+async fn group_without_shards_does_not_make_a_closed_store_ready() {
+    let simulation = Simulation::with(6, 2).await;
+    let client = simulation.client().await.with_timeout(TIMEOUT);
+    let mut master = shardmaster_of(&client);
+    let mut config = master.map(None).await.unwrap().num;
+    for shard in master.map(None).await.unwrap().shards_of(Gid(2)) {
+        config = master.move_shard(shard, Gid(1)).await.unwrap();
+    }
+    master.wait_until_installed(config, TIMEOUT).await.unwrap();
+
+    client.store().begin_restore().await.unwrap();
+    for machine in simulation.machines_of(Gid(1)).await {
+        simulation.delay("client", &host(machine), Duration::from_millis(50));
+    }
+    assert_eq!(client_obstacle(&client).await.unwrap(), RESTORE_UNFINISHED);
+}
+
+/// One shard stands for a group that has lost its log: it is open, and the restore has never reached it.
+#[virtual_time::test]
+async fn half_of_a_restore_is_deleted_beside_a_shard_that_has_lost_its_mark() {
+    let simulation = Simulation::with(3, 1).await;
+    let client = simulation.client().await.with_timeout(TIMEOUT);
+    let store = client.store().shardkv();
+    client.put("k", "written").await.unwrap();
+
+    let map = store.latest_map().await.unwrap();
+    let others = map.shards().map(|(shard, _)| shard).filter(|shard| *shard != map.shard_of(b"k"));
+    let shards: Vec<_> = others.collect();
+    for step in [RestoreStep::Begin, RestoreStep::Clear, RestoreStep::Write(backup("first"))] {
+        send(&client, shards.clone(), step).await;
+    }
+    assert!(client.store().has_unfinished_restore().await.unwrap());
+
+    assert_eq!(restore(&client, "second").await, Err(RestoreRefusal::HasKeys.into()));
+    assert_eq!(values(&client).await.unwrap(), ["written"]);
+}
+
+#[virtual_time::test]
+async fn restore_that_was_opening_the_store_keeps_all_its_keys() {
+    let simulation = Simulation::with(3, 1).await;
+    let client = simulation.client().await.with_timeout(TIMEOUT);
+    let store = client.store().shardkv();
+    let map = store.latest_map().await.unwrap();
+    let all: Vec<_> = map.shards().map(|(shard, _)| shard).collect();
+    let steps = [RestoreStep::Begin, RestoreStep::Clear, RestoreStep::Write(backup("first"))];
+    for step in steps {
+        send(&client, all.clone(), step).await;
+    }
+    send(&client, vec![map.shard_of(b"first/0")], RestoreStep::End).await;
+
+    assert_eq!(restore(&client, "second").await, Err(RestoreRefusal::HasKeys.into()));
+    assert_eq!(values(&client).await.unwrap(), ["first"; KEYS]);
+}
+
+#[virtual_time::test]
 async fn store_with_one_key_refuses_a_restore_and_stays_open() {
     let simulation = Simulation::with(3, 1).await;
     let client = simulation.client().await;
@@ -121,14 +193,13 @@ async fn interrupted_restores_leave_all_of_one_backup_or_nothing_and_keep_what_c
     for name in ["first", "second", "writer"] {
         for machine in 1..=6 {
             let latency = rng.between(Duration::from_millis(1), Duration::from_millis(9));
-            simulation.delay(name, &crate::simulation::host(machine), latency);
+            simulation.delay(name, &host(machine), latency);
         }
         let client = Client::connect_over(simulation.network(name), "db1:7001").await.unwrap();
         clients.push(client.with_timeout(TIMEOUT));
     }
     let [first, second, writer] = &clients[..] else { unreachable!() };
-    let master = writer.store().shardkv().environment().connections().unwrap().master().clone();
-    let mut master = shardmaster::Client::new(master, 1);
+    let mut master = shardmaster_of(writer);
 
     let mut outcomes = std::collections::BTreeSet::new();
     for round in 0..40 {
@@ -146,7 +217,7 @@ async fn interrupted_restores_leave_all_of_one_backup_or_nothing_and_keep_what_c
                 writer.put("k", "written").await
             },
             master.change(shardmaster::Change::Move(
-                shardkv::ShardId(round / 2),
+                ShardId(round / 2),
                 Gid(1 + u32::from(round % 2))
             )),
         );

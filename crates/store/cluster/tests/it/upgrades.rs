@@ -29,8 +29,9 @@ async fn old_cluster() -> Simulation {
     let address = addr(1).to_string();
     let founder = NodeEntry { disk, address: address.clone(), ..NodeEntry::default() };
     let registry = Registry::founded(ClusterId(1), 3, 3, founder);
-    let version = ClusterVersion::V1;
-    let file = NodeFile { id: NodeId(1), disk, address, replicas: [].into(), registry, version };
+    let cluster_version = ClusterVersion::V1;
+    let file =
+        NodeFile { id: NodeId(1), disk, address, replicas: [].into(), registry, cluster_version };
 
     let mut simulation = Simulation::new();
     write_atomically(&*simulation.volume(1).disk(""), NODE_FILE, &file.encode()).unwrap();
@@ -46,7 +47,7 @@ async fn old_cluster() -> Simulation {
 fn assert_stored(simulation: &Simulation, machine: u16, version: ClusterVersion) {
     let volume = simulation.volume(machine);
     let file = NodeFile::read(&*volume.disk("")).unwrap();
-    assert_eq!(file.version, version, "machine {machine}");
+    assert_eq!(file.cluster_version, version, "machine {machine}");
     for group in file.replicas {
         let identity = DiskIdentity::peek(&*volume.disk(&directory_name(group))).unwrap();
         assert_eq!(identity.version, version, "{group} on machine {machine}");

@@ -9,10 +9,10 @@ use super::{Client, add_served, ask_owners};
 use crate::{
     Command, Error, KeyRange, Put, Query, QueryResult, Response,
     request::{ShardCommand, ShardQuery},
-    store::restore::{Mark, RestoreCommand, RestoreId, RestorePhase, RestoreStep},
+    store::restore::{RestoreCommand, RestoreId, RestoreMark, RestorePhase, RestoreStep},
 };
 
-type Marks = BTreeMap<ShardId, Mark>;
+type Marks = BTreeMap<ShardId, RestoreMark>;
 
 /// The error of a step of a restore.
 pub type RestoreError = ClientError<RestoreRefusal>;
@@ -23,7 +23,7 @@ pub enum RestoreRefusal {
     /// The store's nodes do not know the steps of a restore, or have not turned them on.
     #[error("not applied: the store has cluster version 1, and a restore needs version 2")]
     OldVersion,
-    /// The store is open, and has keys. None was changed.
+    /// The store is open, and has keys that clients may have seen. None of these was changed.
     #[error("not applied: the store has keys")]
     HasKeys,
     /// Another restore has begun since, or this one was given up.
@@ -65,20 +65,19 @@ impl Client {
         let restore = Restore { client: self.clone(), id };
 
         let shards = found.into_keys().collect();
-        let mut marks = restore.step(shards, |_| RestoreStep::Begin).await?;
-        if marks.values().any(|mark| mark.phase == RestorePhase::Open) {
-            // That shard proves that the closed ones hold no half of a restore.
+        let marks = restore.step(shards, |_| RestoreStep::Begin).await?;
+
+        // Only a group that has lost its log can be open beside a half of a restore. That half is deleted.
+        let (open, mut closed): (Marks, Marks) =
+            marks.into_iter().partition(|(_, mark)| mark.phase == RestorePhase::Open);
+        closed.retain(|_, mark| open.values().all(|other| other.keys_of != mark.keys_of));
+        restore.clear(closed).await?;
+
+        if !open.is_empty() {
             restore.finish().await?;
             return Err(RestoreRefusal::HasKeys.into());
         }
-
-        loop {
-            marks.retain(|_, mark| mark.phase == RestorePhase::Clearing);
-            if marks.is_empty() {
-                return Ok(restore);
-            }
-            marks = restore.step(marks.into_keys().collect(), |_| RestoreStep::Clear).await?;
-        }
+        Ok(restore)
     }
 
     /// Reads the mark of each shard at its owner.
@@ -129,6 +128,15 @@ impl Restore {
     pub async fn finish(self) -> Result<(), RestoreError> {
         let shards = self.client.shards_of_range(&KeyRange::default()).await;
         self.step(shards.map_err(Error::widen)?, |_| RestoreStep::End).await?;
+        Ok(())
+    }
+
+    /// Deletes all keys in the shards of `marks`.
+    async fn clear(&self, mut marks: Marks) -> Result<(), RestoreError> {
+        while !marks.is_empty() {
+            marks = self.step(marks.into_keys().collect(), |_| RestoreStep::Clear).await?;
+            marks.retain(|_, mark| mark.phase == RestorePhase::Clearing);
+        }
         Ok(())
     }
 

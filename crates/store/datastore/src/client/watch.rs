@@ -153,12 +153,19 @@ fn read_in_background(
 
 /// Sends a query, with retries. One that cannot wait also follows its shards to other groups.
 async fn read_changes(client: shardkv::Client, query: ChangesQuery) -> Result<Changes, Error> {
+    let deadline = client.deadline();
     let shards = query.after.iter().map(|(shard, _)| *shard).collect();
-    if query.can_wait {
+    let result = if query.can_wait {
         read_from_owner(&client, shards, query).await
     } else {
         read_moved_shards(&client, shards, &query).await
+    };
+
+    // A closed store refuses at once, and a watcher that simply asks again would occupy its thread.
+    if let Err(Error::Unavailable(_)) = result {
+        client.environment().sleep_until(deadline).await;
     }
+    result
 }
 
 /// Asks the presumed owner of `shards`, which may hold the query until a key changes.

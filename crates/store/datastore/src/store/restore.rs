@@ -6,12 +6,12 @@
 //!                        └─ Begin of a higher id ───┘
 //! ```
 //!
-//! Each shard has its own [`Mark`], which moves with it. So a group that forms during a restore refuses
+//! Each shard has its own [`RestoreMark`], which moves with it. So a group that forms during a restore refuses
 //! its clients too. A step changes only the shards that have its id, so a higher id fences a lower one.
 //!
 //! A restore deletes and writes keys only after it has closed all shards, and an open shard closes only if
-//! it is empty. So a restore never deletes a key that a client has written. An open shard that has keys also
-//! proves that no restore is half done: that restore would have closed this shard too.
+//! it is empty. So a restore never deletes a key that a client has written. It opens shards only after
+//! it has written all keys. So one open shard with the keys of a restore proves that all have arrived.
 
 use std::collections::BTreeMap;
 
@@ -83,11 +83,13 @@ pub enum RestoreStep {
 
 /// The latest restore that has reached a shard, and how far it has come there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
+pub struct RestoreMark {
     /// The restore.
     pub id: RestoreId,
     /// How far it has come.
     pub phase: RestorePhase,
+    /// The latest restore that has cleared the shard, and whose keys it may have.
+    pub keys_of: RestoreId,
 }
 
 /// Whether a shard serves its clients, and what it waits for otherwise.
@@ -107,9 +109,15 @@ pub enum RestorePhase {
 pub(crate) struct RestoreState {
     /// At most one entry for each shard of the store. A shard that has left keeps its entry, because its
     /// new owner may still ask for the last chunk.
-    marks: BTreeMap<ShardId, Mark>,
+    marks: BTreeMap<ShardId, RestoreMark>,
     /// Whether a served shard is closed. Every request needs this, so it is not computed anew.
     is_closed: bool,
+}
+
+impl RestoreMark {
+    fn is_at(self, id: RestoreId, phase: RestorePhase) -> bool {
+        self.id == id && self.phase == phase
+    }
 }
 
 impl RestoreCommand {
@@ -184,7 +192,7 @@ impl<P: Lower> Store<P> {
             // A shard that stays open takes the id too, so that no lower one can close it later.
             let is_in_use = mark.phase == RestorePhase::Open && !self.is_empty(shard);
             let phase = if is_in_use { RestorePhase::Open } else { RestorePhase::Clearing };
-            self.restore.marks.insert(shard, Mark { id, phase });
+            self.restore.marks.insert(shard, RestoreMark { id, phase, ..mark });
         }
     }
 
@@ -199,7 +207,7 @@ impl<P: Lower> Store<P> {
     fn clear(&mut self, id: RestoreId, shards: &[ShardId]) {
         let mut keys_left = MAX_KEYS_PER_CLEAR;
         for &shard in shards {
-            if self.mark(shard) != (Mark { id, phase: RestorePhase::Clearing }) {
+            if !self.mark(shard).is_at(id, RestorePhase::Clearing) {
                 continue;
             }
 
@@ -208,16 +216,15 @@ impl<P: Lower> Store<P> {
             keys_left -= keys.len();
             self.delete(keys);
             if self.is_empty(shard) {
-                self.restore.marks.insert(shard, Mark { id, phase: RestorePhase::Writing });
+                let mark = RestoreMark { id, phase: RestorePhase::Writing, keys_of: id };
+                self.restore.marks.insert(shard, mark);
             }
         }
     }
 
     fn write_restored(&mut self, id: RestoreId, puts: Vec<Put>) {
         for Put { key, value, deadline } in puts {
-            if self.mark(self.group().map().shard_of(&key))
-                != (Mark { id, phase: RestorePhase::Writing })
-            {
+            if !self.mark(self.group().map().shard_of(&key)).is_at(id, RestorePhase::Writing) {
                 continue;
             }
             if deadline.is_some() {
@@ -230,18 +237,19 @@ impl<P: Lower> Store<P> {
 
     fn end_restore(&mut self, id: RestoreId, shards: &[ShardId]) {
         for &shard in shards {
-            if self.mark(shard).id == id {
-                self.restore.marks.insert(shard, Mark { id, phase: RestorePhase::Open });
+            let mark = self.mark(shard);
+            if mark.id == id {
+                self.restore.marks.insert(shard, RestoreMark { phase: RestorePhase::Open, ..mark });
             }
         }
     }
 
-    fn mark(&self, shard: ShardId) -> Mark {
+    fn mark(&self, shard: ShardId) -> RestoreMark {
         self.restore.marks.get(&shard).copied().unwrap_or_default()
     }
 
     /// Returns the marks of those of `shards` that are served here.
-    pub(crate) fn marks(&self, shards: &[ShardId]) -> Vec<(ShardId, Mark)> {
+    pub(crate) fn marks(&self, shards: &[ShardId]) -> Vec<(ShardId, RestoreMark)> {
         let served = shards.iter().filter(|shard| self.group().is_serving(**shard));
         served.map(|&shard| (shard, self.mark(shard))).collect()
     }
@@ -258,12 +266,13 @@ impl<P: Lower> Store<P> {
         if chunk.next == TransferCursor::End
             && let Some(mark) = self.restore.marks.get(&shard)
         {
-            chunk.items.push(TransferItem::Note(mark.to_bytes()));
+            chunk.items.push(TransferItem::Metadata(mark.to_bytes()));
         }
     }
 
-    /// Keeps the `mark` that a shard has brought along, in place of one from its earlier stay.
-    pub(crate) fn receive_mark(&mut self, shard: ShardId, mark: Option<Mark>) {
+    /// Keeps the `mark` that a shard has brought along, in place of one from its earlier stay. A shard
+    /// of a lost group brings none.
+    pub(crate) fn receive_mark(&mut self, shard: ShardId, mark: Option<RestoreMark>) {
         match mark {
             Some(mark) => self.restore.marks.insert(shard, mark),
             None => self.restore.marks.remove(&shard),
@@ -272,9 +281,9 @@ impl<P: Lower> Store<P> {
 }
 
 /// Returns the mark in the chunk that `command` installs, if there is one.
-pub(super) fn mark_in(command: &txn2pc::Command) -> Option<Mark> {
+pub(super) fn mark_in(command: &txn2pc::Command) -> Option<RestoreMark> {
     use shardkv::{Command::Migrator, MigratorCommand::Install};
     let txn2pc::Command::Shardkv(Migrator(Install { chunk, .. })) = command else { return None };
-    let TransferItem::Note(note) = chunk.items.last()? else { return None };
-    Mark::decode(note)
+    let TransferItem::Metadata(mark) = chunk.items.last()? else { return None };
+    RestoreMark::decode(mark)
 }

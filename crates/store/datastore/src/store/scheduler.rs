@@ -83,16 +83,19 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
                 self.watchers.on_entry_applied(|shard| store.table(shard), out);
             }
             Event::Command(request, command) if store.is_closed_to_command(&command) => {
-                out.push(Action::Refuse(request, RESTORE_UNFINISHED));
+                out.push(confirm_closed(request));
                 return;
             }
             Event::Query(request, query) if store.is_closed_to_query(&query) => {
-                out.push(Action::Refuse(request, RESTORE_UNFINISHED));
+                out.push(confirm_closed(request));
                 return;
             }
-            // The group has closed while the query was waiting.
             Event::Evaluated(request, QueryResult::Closed) => {
-                out.push(Action::Refuse(request, RESTORE_UNFINISHED));
+                out.push(Action::RejectForGood(request, RESTORE_UNFINISHED));
+                return;
+            }
+            Event::Evaluated(request, QueryResult::Open) => {
+                out.push(Action::Reject(request));
                 return;
             }
             Event::Command(_, Command::Backup(_)) => {}
@@ -151,6 +154,13 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         let all = [self.timer.deadline(), self.watchers.deadline(), backup, self.lower.deadline()];
         all.into_iter().flatten().min()
     }
+}
+
+/// Replaces a request by a linearizable read of whether the group is closed. The state of a new or a deposed
+/// leader may lack the end of the restore.
+fn confirm_closed(mut request: Pending) -> Action {
+    request.bytes = Query::IsClosed.to_bytes();
+    Action::Read(request)
 }
 
 impl<S> StoreScheduler<S> {

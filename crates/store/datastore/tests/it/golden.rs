@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use datastore::{
-    Change, Command, Entry, Expiry, KeyRange, Mark, Page, Projection, Put, Query, QueryResult,
-    Response, RestoreId, RestorePhase, Scan, Timestamp, Version, Write,
+    Change, Command, Entry, Expiry, KeyRange, Page, Projection, Put, Query, QueryResult, Response,
+    RestoreId, RestoreMark, RestorePhase, Scan, Timestamp, Version, Write,
     internals::{
         BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, RestoreCommand,
         RestoreStep, ShardCopy,
@@ -34,9 +34,12 @@ fn restore(step: RestoreStep) -> Command {
     Command::Restore(RestoreCommand { id: RESTORE, shards: vec![ShardId(1)], step })
 }
 
-fn marks() -> Vec<(ShardId, Mark)> {
+fn marks() -> Vec<(ShardId, RestoreMark)> {
     let phases = [RestorePhase::Open, RestorePhase::Clearing, RestorePhase::Writing];
-    (0..).map(ShardId).zip(phases.map(|phase| Mark { id: RESTORE, phase })).collect()
+    (0..)
+        .map(ShardId)
+        .zip(phases.map(|phase| RestoreMark { id: RESTORE, phase, keys_of: RestoreId::default() }))
+        .collect()
 }
 
 fn entry() -> Entry {
@@ -136,6 +139,7 @@ fn queries() -> Vec<Query> {
         txn2pc::Query::Read(vec![b("0l")]).into(),
         Query::Txn2pc(shardkv::Query::Get(b("0k")).into()),
         Query::Marks(vec![shard]),
+        Query::IsClosed,
     ]
 }
 
@@ -158,7 +162,7 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::Txn2pc(shardkv::QueryResult::Value(None).into()),
     ];
     results.extend(backup_replies().into_iter().map(QueryResult::Backup));
-    results.extend([QueryResult::Marks(marks()), QueryResult::Closed]);
+    results.extend([QueryResult::Marks(marks()), QueryResult::Closed, QueryResult::Open]);
     results
 }
 
@@ -209,6 +213,7 @@ fn check_queries(golden: &mut Golden) {
             Query::Backup(BackupQuery::Image { query: ImageQuery::Keys { .. }, .. }),
         "query of a lower layer" => Query::Txn2pc(_),
         "query marks" => Query::Marks(_),
+        "query is closed" => Query::IsClosed,
     );
     add_messages(golden, &queries(), variants);
 
@@ -227,6 +232,7 @@ fn check_queries(golden: &mut Golden) {
         "result of a lower layer" => QueryResult::Txn2pc(_),
         "result marks" => QueryResult::Marks(_),
         "result closed" => QueryResult::Closed,
+        "result open" => QueryResult::Open,
     );
     add_messages(golden, &query_results(), variants);
 }
@@ -263,8 +269,8 @@ fn encodings_match_golden_bytes() {
     let mut harness = Harness::new(2, &[1, 2]);
     harness.group(2).apply(restore(RestoreStep::Begin));
     golden.add("closed group", &harness.group(2).snapshot().into_bytes());
-    let mark = Mark { id: RESTORE, phase: RestorePhase::Writing };
-    golden.add("mark in a chunk", &TransferItem::Note(mark.to_bytes()).to_bytes());
+    let mark = RestoreMark { id: RESTORE, phase: RestorePhase::Writing, keys_of: RESTORE };
+    golden.add("mark in a chunk", &TransferItem::Metadata(mark.to_bytes()).to_bytes());
     golden.finish();
 }
 

@@ -3,7 +3,8 @@
 use std::{assert_matches, time::Duration};
 
 use datastore::{
-    Command, KeyRange, Mark, Put, Query, QueryResult, RESTORE_UNFINISHED, Response, RestoreId,
+    Command, KeyRange, Put, Query, QueryResult, RESTORE_UNFINISHED, Response, RestoreId,
+    RestoreMark,
     RestorePhase::{self, Clearing, Open, Writing},
     Scan, Store, Timestamp, Version,
     internals::{BackupCommand, BackupId, MAX_KEYS_PER_CLEAR, RestoreCommand, RestoreStep},
@@ -33,7 +34,7 @@ fn command(id: RestoreId, step: RestoreStep) -> Command {
 fn step(group: &mut Store, id: RestoreId, step: RestoreStep) -> (RestoreId, RestorePhase) {
     let response = group.apply(command(id, step));
     let Response::Marks(marks) = response else { panic!("{response:?}") };
-    let [(ShardId(0), Mark { id, phase })] = marks[..] else { panic!("{marks:?}") };
+    let [(ShardId(0), RestoreMark { id, phase, .. })] = marks[..] else { panic!("{marks:?}") };
     (id, phase)
 }
 
@@ -115,9 +116,20 @@ fn leader_of_a_closed_group_names_the_cause_and_logs_nothing() {
         assert_matches!(reply, Some(Reply::Unavailable(cause)) if cause.0 == RESTORE_UNFINISHED);
     }
     assert_eq!(leader.0.core().applied().0, 0);
+}
 
-    let read = Event::Evaluated(Pending::own(&()), QueryResult::Closed);
-    assert_matches!(LoneScheduler::new(&group).step(&group, read), Some(Action::Refuse(..)));
+#[test]
+fn leader_whose_state_lacks_the_end_lets_its_client_try_again() {
+    let mut group = new_group();
+    restore_a_key(&mut group, FIRST);
+    let mut leader = LoneScheduler::new(&group);
+    let [command, ..] = commands_of_clients();
+    let arrival = Event::Command(Pending::own(&command), command);
+    let Some(Action::Read(read)) = leader.step(&group, arrival) else { panic!("no read") };
+
+    step(&mut group, FIRST, RestoreStep::End);
+    let result = group.query(Query::decode(&read.bytes).unwrap());
+    assert_matches!(leader.step(&group, Event::Evaluated(read, result)), Some(Action::Reject(_)));
 }
 
 #[test]
@@ -217,6 +229,21 @@ fn mark_moves_with_its_shard_and_replaces_that_of_an_earlier_stay() {
     assert_eq!(move_to(&mut harness, 1), [false, false]);
     assert_eq!(step(harness.group(1), FIRST, RestoreStep::Begin), (FIRST, Open));
     assert_eq!(keys(harness.group(1)), 2);
+}
+
+#[test]
+fn shard_of_a_lost_group_does_not_get_the_mark_of_its_earlier_stay() {
+    let mut harness = Harness::new(2, &[1, 2]);
+    restore_a_key(harness.group(1), FIRST);
+    harness.change(Change::Move(ShardId(0), Gid(2)));
+    harness.migrate();
+    step(harness.group(2), FIRST, RestoreStep::End);
+
+    harness.groups.remove(&Gid(2));
+    harness.change(Change::DeclareLost(Gid(2)));
+    harness.migrate();
+    assert_eq!(keys(harness.group(1)), 0);
+    assert!(!harness.group(1).is_closed());
 }
 
 #[test]

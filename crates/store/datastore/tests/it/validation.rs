@@ -134,6 +134,7 @@ fn lower_layers_check_their_own_requests() {
     let long_key = write(1, kvpaxos::Command::Delete(vec![0; MAX_KEY + 1].into()));
     assert_eq!(send_command(CLIENT, &long_key.to_bytes()), Err(TooLarge.into()));
     assert_eq!(send_command(CLIENT, &freeze(ConfigNum(1)).to_bytes()), Err(Malformed.into()));
+    assert_eq!(send_query(PEER, &Query::IsClosed.to_bytes()), Err(Malformed.into()));
     let orphans = txn2pc::Query::OrphanedTxns(None).to_bytes();
     assert_eq!(send_query(CLIENT, &orphans), Err(Malformed.into()));
 }

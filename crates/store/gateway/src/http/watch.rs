@@ -109,6 +109,7 @@ impl Watcher {
             Ok(Some(change)) => self.event("message", &describe(change)),
             Ok(None) => self.event("progress", &json!({})),
             Err(error @ WatchError::Refused(_)) => return Err(error.into()),
+            Err(WatchError::Unavailable(cause)) => self.event("stalled", &json!({"error": cause})),
             Err(_) => {
                 sleep(RETRY_DELAY).await;
                 let cause =

@@ -59,7 +59,7 @@ pub(crate) struct RestoreFlags {
 #[derive(Clone, Copy, PartialEq)]
 enum Found {
     /// No key, or only those of a restore that has not finished.
-    Nothing,
+    Unused,
     Keys,
     /// No key, but the store cannot be closed before its upgrade is finalized.
     OldVersion,
@@ -82,7 +82,13 @@ async fn restore(path: &Path, flags: &RestoreFlags, format: Format) -> Result<()
     let found = look_at(&store, &store_addr, &mut client).await?;
     match found {
         Found::Keys if !flags.force => return Err(has_keys()),
-        Found::OldVersion if !flags.force => return Err(old_version(&store_addr)),
+        Found::OldVersion if !flags.force => {
+            let other_way = "use --force, which serves clients a part of the keys meanwhile";
+            return Err(CliError::new(
+                Exit::Refused,
+                format!("{}, or {other_way}", old_version(&store_addr)),
+            ));
+        }
         _ => {}
     }
 
@@ -101,13 +107,19 @@ async fn restore(path: &Path, flags: &RestoreFlags, format: Format) -> Result<()
     let token = header.token_floor(SystemTime::now().into());
     skip_tokens(&store_addr, token, timeout).await?;
 
-    let restore = if found == Found::Nothing { Some(begin(&store).await?) } else { None };
+    let restore = if found == Found::Unused { begin(&store).await? } else { None };
+    if found == Found::Unused && restore.is_none() && !flags.force {
+        let cause = "an earlier restore had written all its keys, or a client has written since";
+        let message = format!("the backup was not restored, and the store is open: {cause}");
+        return Err(CliError::new(Exit::Refused, message));
+    }
     let (writers, next_step) = match &restore {
         Some(restore) => (flags.writers.of_restore(restore), REPEAT_OR_ABORT),
         None => (flags.writers.connect(&store_addr)?, "repeat it with --force"),
     };
     let incomplete = |error: CliError| {
-        CliError::new(Exit::Unknown, format!("the restore is incomplete ({error}): {next_step}"))
+        let cause = error.message.trim_start_matches("not applied: ");
+        CliError::new(Exit::Unknown, format!("the restore is incomplete ({cause}): {next_step}"))
     };
 
     let name = path.to_owned();
@@ -120,7 +132,7 @@ async fn restore(path: &Path, flags: &RestoreFlags, format: Format) -> Result<()
     };
     written.and_then(|written| written.input).map_err(incomplete)?;
     if let Some(restore) = restore {
-        restore.finish().await.map_err(|error| incomplete(error.into()))?;
+        restore.finish().await.map_err(may_be_closed)?;
     }
     print_summary("restored", path, &header, totals, format)
 }
@@ -131,14 +143,27 @@ async fn abort(flags: &ClientFlags, format: Format) -> Result<(), CliError> {
     let mut client = store_addr.client(flags.timeout)?;
     let store = client.require(Feature::Backups).await?;
 
-    let is_unfinished = has_unfinished_restore(store, &store_addr).await? == Some(true);
-    if is_unfinished {
-        begin(store).await?.finish().await?;
-    }
+    let store = store.clone();
+    let (outcome, text) = match has_unfinished_restore(&store, &store_addr).await? {
+        Some(true) => match begin(&store).await? {
+            Some(restore) => {
+                restore.finish().await.map_err(may_be_closed)?;
+                ("deleted", "deleted the restored keys, and opened the store")
+            }
+            None => (
+                "kept",
+                "opened the store with its keys, because clients could already use a part of it",
+            ),
+        },
+        // Under `synod serve`, a node of version 1 can be in a closed group.
+        None if client.first_entry(KeyRange::default()).await.is_err() => {
+            return Err(old_version(&store_addr));
+        }
+        Some(false) | None => ("none", "no restore is unfinished, so nothing was changed"),
+    };
     match format {
-        Format::Json => output::print_json(&json!({"aborted": is_unfinished})),
-        _ if is_unfinished => output::print_line("deleted the restored keys, and opened the store"),
-        _ => output::print_line("no restore is unfinished, so nothing was changed"),
+        Format::Json => output::print_json(&json!({"restored_keys": outcome})),
+        _ => output::print_line(text),
     }
 }
 
@@ -151,7 +176,7 @@ async fn look_at(
     if is_unfinished != Some(true) && client.first_entry(KeyRange::default()).await?.is_some() {
         return Ok(Found::Keys);
     }
-    Ok(if is_unfinished.is_some() { Found::Nothing } else { Found::OldVersion })
+    Ok(if is_unfinished.is_some() { Found::Unused } else { Found::OldVersion })
 }
 
 /// Returns `None` for a store of version 1.
@@ -171,21 +196,22 @@ async fn has_unfinished_restore(
     }
 }
 
-/// Closes the store, and deletes what an earlier restore has left.
-async fn begin(store: &datastore::Client) -> Result<Restore, CliError> {
-    store.begin_restore().await.map_err(|error| match error {
-        RestoreError::Refused(RestoreRefusal::HasKeys) => CliError::new(
-            Exit::Refused,
-            "not applied: a client has just written, or an earlier restore had written all its keys; \
-             the store is open and keeps its keys",
-        ),
-        RestoreError::Denied(_) => error.into(),
-        error => {
-            let cause = error.to_string();
-            let cause = cause.trim_start_matches("not applied: ");
-            CliError::new(Exit::Unknown, format!("the store may be closed ({cause}): {REPEAT_OR_ABORT}"))
-        }
-    })
+/// Closes the store, and deletes what an earlier restore has left. Returns `None` if the store turns out to
+/// be in use, and is then open.
+async fn begin(store: &datastore::Client) -> Result<Option<Restore>, CliError> {
+    match store.begin_restore().await {
+        Ok(restore) => Ok(Some(restore)),
+        Err(RestoreError::Refused(RestoreRefusal::HasKeys)) => Ok(None),
+        Err(error @ RestoreError::Denied(_)) => Err(error.into()),
+        Err(error) => Err(may_be_closed(error)),
+    }
+}
+
+/// Returns the error for a failed step. Other groups may have taken the step, so it is never *not applied*.
+fn may_be_closed(error: RestoreError) -> CliError {
+    let cause = error.to_string();
+    let cause = cause.trim_start_matches("not applied: ");
+    CliError::new(Exit::Unknown, format!("the store may be closed ({cause}): {REPEAT_OR_ABORT}"))
 }
 
 fn has_keys() -> CliError {
@@ -198,8 +224,7 @@ fn old_version(store_addr: &StoreAddr) -> CliError {
         StoreAddr::Cluster { .. } => "upgrade its nodes and run `synod finalize-upgrade`",
         _ => "upgrade its nodes and restart them with --cluster-version 2",
     };
-    let other_way = "use --force, which serves clients a part of the keys meanwhile";
-    CliError::new(Exit::Refused, format!("{}: {step}, or {other_way}", RestoreRefusal::OldVersion))
+    CliError::new(Exit::Refused, format!("{}: {step}", RestoreRefusal::OldVersion))
 }
 
 /// Pushes all keys of the backup in `file`. `path` names the backup in errors.

@@ -128,7 +128,7 @@ fn unfinished_restore_refuses_clients_until_it_is_given_up_or_repeated() {
     let store = TestCluster::one_node();
     store.run_ok("put k saved");
     store.run_ok("backup saved");
-    assert_eq!(store.run_json("restore --abort")["aborted"], false);
+    assert_eq!(store.run_json("restore --abort")["restored_keys"], "none");
     store.run_ok("delete k");
 
     interrupt_a_restore(&store);
@@ -136,7 +136,7 @@ fn unfinished_restore_refuses_clients_until_it_is_given_up_or_repeated() {
         assert_fails(&store.run(line), EXIT_REFUSED, "a restore has not finished");
     }
     assert_not_serving(&store.run("status"), "synod restore --abort");
-    assert_eq!(store.run_json("restore --abort")["aborted"], true);
+    assert_eq!(store.run_json("restore --abort")["restored_keys"], "deleted");
     assert_eq!(store.run_ok("scan --count-only"), "0");
 
     for repeat in ["restore saved", "restore saved --force"] {
