@@ -4,6 +4,7 @@ mod addresses;
 mod as_people_run_it;
 mod backups;
 mod bench;
+mod chapter;
 mod client_retries;
 mod commands;
 mod connections;

@@ -3,15 +3,21 @@
 //!
 //! A line that ends in `# on db1` runs in a directory `db1`, and `db1:7001` stands for a free address.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    process::Command,
+};
 
 use process_cluster::free_addresses;
 use rustix::process::{Signal, test_kill_process};
+use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::harness::{
-    BackgroundProcess, assert_ok, command, pid, program, signal, stdout, synod_path, tempdir,
-    wait_until,
+    BackgroundProcess, assert_ok, command, json_lines, pid, program, signal, stdout, synod_path,
+    tempdir, wait_until,
 };
 
 const PAGES: &str = concat!(
@@ -93,6 +99,8 @@ impl Node {
 /// Each session has a shell of its own, with the `SYNOD_` variables that earlier ones exported. Each
 /// documented address stands for the same free address in all of them.
 pub(crate) struct Manual {
+    /// The text of the pages that have the sessions.
+    pages: String,
     /// The nodes of all sessions, sorted by `--id`. Those without that flag come first.
     pub(crate) nodes: Vec<Node>,
     shells: Vec<BackgroundProcess>,
@@ -105,7 +113,13 @@ pub(crate) struct Manual {
 
 impl Manual {
     pub(crate) fn new() -> Self {
+        Self::with_pages(PAGES.to_owned())
+    }
+
+    /// Like [`new`](Self::new), for the sessions in other pages than today's.
+    pub(crate) fn with_pages(pages: String) -> Self {
         Self {
+            pages,
             nodes: Vec::new(),
             shells: Vec::new(),
             variables: String::new(),
@@ -117,7 +131,8 @@ impl Manual {
     /// Runs a session, which must succeed and start `new_nodes` nodes. Returns its output.
     #[track_caller]
     pub(crate) fn run_session(&mut self, name: &str, new_nodes: usize) -> String {
-        let (_, rest) = PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
+        let start = format!("<!-- session: {name} -->\n```text");
+        let (_, rest) = self.pages.split_once(&start).unwrap();
         let block: String = rest.split_once("```").unwrap().0.lines().map(on_machine).collect();
         self.run_block(&block, new_nodes)
     }
@@ -207,6 +222,23 @@ impl Manual {
     pub(crate) fn wait_for_verdict(&self, verdict: &str) {
         let status = || stdout(&self.command("status").output().unwrap());
         wait_until(&format!("the store is {verdict}"), || status().starts_with(verdict));
+    }
+
+    /// Waits until the store has `groups` groups, and a voter on each of these machines and no other node.
+    #[track_caller]
+    pub(crate) fn wait_for_layout(&mut self, machines: &[&str], groups: usize) {
+        let addr = |machine| self.with_free_addresses(&format!("{machine}:7001"));
+        let expected: BTreeSet<_> = machines.iter().map(addr).collect();
+        wait_until(&format!("the nodes are on {machines:?}"), || {
+            let mut nodes = json_lines(&self.run("node list -o json"));
+            let is_final = nodes.pop().unwrap()["findings"] == Value::Array(Vec::new());
+            let addrs = nodes.iter().map(|node| node["address"].as_str().unwrap().to_owned());
+            is_final
+                && nodes.iter().all(|node| node["state"] == "up")
+                && addrs.collect::<BTreeSet<_>>() == expected
+                && nodes.iter().map(|node| node["group"].as_u64()).collect::<BTreeSet<_>>().len()
+                    == groups
+        });
     }
 
     /// Returns the node that was last started with this `--id`.

@@ -1,13 +1,6 @@
 //! `synod start` in the README, and the tasks of `docs/guides/operations.md`, with the commands they give.
 
-use std::collections::BTreeSet;
-
-use serde_json::Value;
-
-use crate::{
-    harness::{json_lines, wait_until},
-    manual::Manual,
-};
+use crate::manual::Manual;
 
 fn start_store() -> Manual {
     let mut manual = Manual::new();
@@ -16,27 +9,10 @@ fn start_store() -> Manual {
     manual
 }
 
-/// Waits until the store has `groups` groups, and a voter on each of these machines and no other node.
-#[track_caller]
-fn wait_for_layout(manual: &mut Manual, machines: &[&str], groups: usize) {
-    let addr = |machine| manual.with_free_addresses(&format!("{machine}:7001"));
-    let expected: BTreeSet<_> = machines.iter().map(addr).collect();
-    wait_until(&format!("the nodes are on {machines:?}"), || {
-        let mut nodes = json_lines(&manual.run("node list -o json"));
-        let is_final = nodes.pop().unwrap()["findings"] == Value::Array(Vec::new());
-        let addrs = nodes.iter().map(|node| node["address"].as_str().unwrap().to_owned());
-        is_final
-            && nodes.iter().all(|node| node["state"] == "up")
-            && addrs.collect::<BTreeSet<_>>() == expected
-            && nodes.iter().map(|node| node["group"].as_u64()).collect::<BTreeSet<_>>().len()
-                == groups
-    });
-}
-
 /// Asserts that three machines hold the store, and that two of them have the data and accept a write.
 #[track_caller]
 fn assert_store_is_on(manual: &mut Manual, machines: [&str; 3]) {
-    wait_for_layout(manual, &machines, 1);
+    manual.wait_for_layout(&machines, 1);
     manual.wait_for_verdict("healthy");
     manual.node_on(machines[0]).kill();
     manual.run("put key value");
@@ -87,7 +63,7 @@ fn store_moves_to_new_machines() {
 fn store_grows_to_two_groups_and_shrinks() {
     let mut manual = start_store();
     manual.run_session("add nodes", 3);
-    wait_for_layout(&mut manual, &["db1", "db2", "db3", "db4", "db5", "db6"], 2);
+    manual.wait_for_layout(&["db1", "db2", "db3", "db4", "db5", "db6"], 2);
     // Enough keys that each group has some.
     manual.run(&format!("mset{}", (0..20).map(|key| format!(" k/{key} v")).collect::<String>()));
     manual.run_session("remove nodes", 0);
