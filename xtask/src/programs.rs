@@ -162,7 +162,7 @@ pub(crate) fn build_binary(mut build: Command, warnings: Warnings) -> Result<Opt
 }
 
 /// Runs a build, and prints its diagnostics. Returns what cargo has built, or `None` if the build has failed.
-fn compile(build: &mut Command, warnings: Warnings) -> Result<Option<Vec<Artifact>>> {
+pub(crate) fn compile(build: &mut Command, warnings: Warnings) -> Result<Option<Vec<Artifact>>> {
     build.args(["--message-format", "json"]).stderr(Stdio::inherit());
     let output = build.output().context("cannot run cargo")?;
 
@@ -188,7 +188,11 @@ fn compile(build: &mut Command, warnings: Warnings) -> Result<Option<Vec<Artifac
 }
 
 /// Returns the program of `test`, which is one of the `artifacts` of a build.
-fn program_of(test: &Artifact, artifacts: &[Artifact], packages: &[Package]) -> Option<Program> {
+pub(crate) fn program_of(
+    test: &Artifact,
+    artifacts: &[Artifact],
+    packages: &[Package],
+) -> Option<Program> {
     let package = packages.iter().find(|package| package.id == test.package_id)?;
     let folder = package.manifest_path.parent()?;
     Some(Program {

@@ -1,5 +1,7 @@
 //! `cargo xtask upgrade`: checks today's code against the last release, which comes out of git.
 
+mod programs;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -43,7 +45,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
         if options.stage.is_none_or(|only| only == stage) {
             has_passed &= match stage {
                 Stage::Cluster => true,
-                Stage::Programs => true,
+                Stage::Programs => programs::run(workspace, &release)?,
             };
         }
     }
