@@ -77,7 +77,8 @@ pub enum OpenError {
     },
     /// A file has an unsupported format version.
     #[error(
-        "the file `{file}` in {dir} has format version {found} and this program reads version {supported}: use the version that wrote it"
+        "the file `{file}` in {dir} has format version {found} and this program reads version {supported}: {}",
+        next_step_for_version(*found, *supported)
     )]
     UnknownVersion {
         /// Data directory.
@@ -144,6 +145,18 @@ pub enum OpenError {
         /// Underlying error.
         source: io::Error,
     },
+}
+
+/// Returns what to do with a file whose format version is `found`.
+///
+/// Each release reads the formats of all earlier releases, so an unknown older format was never released.
+fn next_step_for_version(found: u32, supported: u32) -> &'static str {
+    if found < supported {
+        "it is from before release 0.1.0, and nothing was changed; \
+         take a backup with the program that wrote it, and restore that into a new store"
+    } else {
+        "use the version that wrote it"
+    }
 }
 
 /// The location and cause of corruption in a log.

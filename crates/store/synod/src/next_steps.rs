@@ -50,6 +50,11 @@ pub const NEXT_STEPS: &[NextStep] = &[
         general: "nothing was changed: verify the log",
         specific: "nothing was changed: run `synod wal verify`",
     },
+    NextStep {
+        general: "take a backup with the program that wrote it, and restore that into a new store",
+        specific: "run the binary that wrote it, take a backup with its `synod backup`, and then \
+                   `synod restore` that into a new store",
+    },
     // viewservice
     NextStep {
         general: "copy the data into a new store",
