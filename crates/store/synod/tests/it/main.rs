@@ -49,6 +49,7 @@ mod start;
 mod start_recovery;
 mod status;
 mod status_of_cluster;
+mod stored;
 mod tasks;
 mod tls;
 mod transactions;

@@ -17,7 +17,7 @@ use crate::{
 const VERSION_OFFSET: usize = 8;
 
 /// Returns the contents of all files below `dir`.
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let read = |path: PathBuf| {
         if path.is_dir() { files(&path) } else { [(path.clone(), fs::read(path).unwrap())].into() }
