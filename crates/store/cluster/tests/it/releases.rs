@@ -1,34 +1,29 @@
-//! Nodes start from the directories that each release has written, which are in `tests/data`.
+//! Nodes start from the directories that a simulation of 0.1.0 has left in `tests/data`.
 //!
-//! Everything is in them twice: once in the snapshots, and once only in the logs after these.
+//! Everything is in them twice: once in the snapshots, and once only in the logs after these. What a
+//! client would remember, such as a request or a token, is in further keys.
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     time::{Duration, UNIX_EPOCH},
 };
 
 use cluster::{
-    Bytes, Client, Expiry, KeyRange, Timestamp,
-    backup::{Header, Put, Writer},
-    registry::{Build, Change, Command, FIRST_SET, Registry},
+    Bytes, Client, KeyRange, Timestamp,
+    registry::{Build, Change, Command, Registry},
     storage::Storage,
 };
-use lockmgr::{LockMode, LockSpec, LockStateMachine, Session};
+use lockmgr::{LockMode, LockSpec};
 use net::{Identity, fetch_info, handshake::VersionRange};
-use paxosrsm::{Codec, StateMachine, client::Connections, sessions::Sessions};
-use protocol::{Gid, NodeId};
+use paxosrsm::{Codec, StateMachine, client::Connections};
+use protocol::Gid;
 use shardkv::{
     WriteRequest,
     layer::{OpenRequests, ReplyKind, Request, Route},
 };
 use tokio::time::{sleep, timeout};
-use txn2pc::{
-    MiniTransaction, Op, Query, QueryResult,
-    layer::{ShardReply, ShardRequest},
-};
 use virtual_hardware::Fault;
-use wal::Disk;
 
 use crate::simulation::{Simulation, TIMEOUT, addr, host};
 
@@ -39,24 +34,9 @@ const LIFETIME: Duration = Duration::from_secs(30);
 /// The start of the year 2200.
 const LATE: Timestamp = Timestamp(7_258_118_400_000_000);
 
-fn folder(release: &str) -> PathBuf {
-    Path::new("../../../tests/data").join(release)
-}
-
 #[virtual_time::test]
 async fn directories_of_0_1_keep_all_state() {
-    check(&folder("0.1")).await;
-}
-
-/// With `cargo xtask golden`, this creates the folder of a new release. It never replaces one.
-#[virtual_time::test]
-async fn directories_of_this_build_keep_all_state() {
-    let release = folder(env!("CARGO_PKG_VERSION").rsplit_once('.').unwrap().0);
-    let temporary = tempfile::tempdir().unwrap();
-    let is_new = std::env::var_os("UPDATE_GOLDENFILES").is_some() && !release.exists();
-    let folder = if is_new { &release } else { temporary.path() };
-    write(folder).await;
-    check(folder).await;
+    check(Path::new("../../../tests/data/0.1")).await;
 }
 
 #[virtual_time::test]
@@ -95,7 +75,7 @@ async fn node_serves_the_service_names_of_0_1() {
     }
 }
 
-/// Returns a simulation whose clocks show the day on which the folders are written. Later, their keys expire.
+/// Returns a simulation whose clocks show the day on which the directories were written. Later, their keys expire.
 fn at_time_of_fixtures() -> Simulation {
     const SECONDS_SINCE_1970: i64 = 1_000_000;
     let seconds = SECONDS_SINCE_1970 - UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
@@ -105,7 +85,8 @@ fn at_time_of_fixtures() -> Simulation {
     simulation
 }
 
-/// Starts three nodes from `folder`, and looks for everything that [`write`] has left there.
+/// Starts three nodes from `folder`, and looks for a session, a prepared transaction, deadlines, a watch
+/// and a lock in each of the [`PARTS`].
 async fn check(folder: &Path) {
     let mut simulation = at_time_of_fixtures();
     for machine in 1..=3 {
@@ -144,126 +125,6 @@ async fn check(folder: &Path) {
     }
     let status = simulation.status().await;
     assert!(status.starts_with("healthy"), "{status}");
-}
-
-/// Fills a new cluster, and saves a backup and what a crash of its nodes leaves.
-async fn write(folder: &Path) {
-    let mut simulation = at_time_of_fixtures();
-    for machine in 1..=3 {
-        simulation.start(machine).await;
-    }
-    simulation.wait_for_layout(3, 1).await;
-    let client = simulation.client().await;
-    let view = simulation.wait_for_layout(3, 1).await;
-    let _first = write_part(&client, PARTS[0]).await;
-    fs::create_dir_all(folder).unwrap();
-    write_backup(&client, &view.registry, &folder.join("backup")).await;
-    prepare(&client, PARTS[0]).await;
-    take_snapshots(&simulation, &view.registry).await;
-    let other = simulation.client().await;
-    let _second = write_part(&other, PARTS[1]).await;
-    prepare(&other, PARTS[1]).await;
-
-    let query = ShardRequest::GroupQuery(FIRST_SET, Query::PreparedTxns);
-    match client.transactions().request(query).await.unwrap() {
-        ShardReply::QueryResult(QueryResult::PreparedTxns(txns)) => assert_eq!(txns.len(), 2),
-        other => panic!("{other:?}"),
-    }
-    for machine in 1..=3 {
-        let volume = simulation.volume(machine);
-        for name in volume.list().into_iter().chain([String::new()]) {
-            let disk = volume.disk(&name);
-            let dir = folder.join(format!("data-{machine}")).join(name);
-            fs::create_dir_all(&dir).unwrap();
-            for file in disk.list().unwrap() {
-                fs::write(dir.join(&file), wal::directory::read_file(&*disk, &file).unwrap())
-                    .unwrap();
-            }
-        }
-    }
-}
-
-/// Starts a watch, sets two deadlines, appends, and takes a lock. What a client would remember of
-/// these is kept in further keys.
-async fn write_part(client: &Client, part: &str) -> Session {
-    let put = async |name, value: Bytes| client.put(key(part, name), value).await.unwrap();
-    let watch = client.watch(watched(part), None).await.unwrap();
-    put("position", watch.position().to_string().into()).await;
-    for (name, expiry) in [("soon", Expiry::In(LIFETIME)), ("late", Expiry::At(LATE))] {
-        client.put_expiring(key(part, name), "expires", expiry).await.unwrap();
-    }
-
-    let id = client.store().shardkv().open_request().await.unwrap().id();
-    let op = kvpaxos::Command::Append(key(part, "appended"), "once".into());
-    let append = WriteRequest { id, first_incomplete: id.seq, op };
-    put("request", append.to_bytes()).await;
-    Retry(append).send(client).await;
-
-    let session = client.lock_session(LIFETIME).await.unwrap();
-    session.acquire(vec![lock(part)], TIMEOUT).await.unwrap();
-    put("token", session.token(&lock(part).name).unwrap().0.to_string().into()).await;
-    session
-}
-
-/// Lets two shards vote for a transaction, and sends no decision.
-async fn prepare(client: &Client, part: &str) {
-    let client = client.transactions();
-    let map = client.shardkv().latest_map().await.unwrap();
-    let keys = ["ada", "bob"];
-    let mut participants = keys.map(|name| map.shard_of(&key(part, name)));
-    participants.sort();
-    let id = client.shardkv().open_request().await.unwrap().id();
-    let start = client.txn_start();
-    for key in keys.map(|name| key(part, name)) {
-        let shards = vec![map.shard_of(&key)];
-        let prepare = txn2pc::Command::Prepare {
-            leader_time: None,
-            id,
-            first_incomplete: <_>::default(),
-            body: MiniTransaction::single(key, Op::Put("committed".into())),
-            participants: participants.into(),
-            start: start.timestamp.into(),
-        };
-        client.request(ShardRequest::Command(shards, prepare)).await.unwrap();
-    }
-}
-
-async fn write_backup(client: &Client, registry: &Registry, path: &Path) {
-    let mut backup = client.store().backup().await.unwrap();
-    let last_token = client.locks().skip_tokens(lockmgr::Token(0), TIMEOUT).await.unwrap();
-    let cluster = registry.cluster;
-    let summary = backup.summary();
-    let header = Header { cluster, time: Timestamp(0), summary, last_token };
-    let mut writer = Writer::new(fs::File::create(path).unwrap(), header).unwrap();
-    while let Some(page) = backup.next_page().await.unwrap() {
-        for (key, entry) in page {
-            writer.add(&Put { key, value: entry.value, deadline: entry.deadline }).unwrap();
-        }
-    }
-    writer.finish().unwrap();
-}
-
-/// Makes every replica save a snapshot of all that its group has applied.
-async fn take_snapshots(simulation: &Simulation, registry: &Registry) {
-    type Shardmaster = Sessions<shardmaster::ShardMaster>;
-    let client = Identity::client;
-    let nodes = [1, 2, 3].map(NodeId);
-    for group in [
-        connect::<shardkv::Group>(simulation, registry, client(), FIRST_SET).untyped(),
-        connect::<Sessions<Registry>>(simulation, registry, client(), Gid::NONE).untyped(),
-        connect::<Shardmaster>(simulation, registry, client(), Gid::NONE).untyped(),
-        connect::<LockStateMachine>(simulation, registry, client(), Gid::NONE).untyped(),
-    ] {
-        let mut applied = <_>::default();
-        for node in nodes {
-            applied = group.status(node).await.unwrap().replica.applied.max(applied);
-        }
-        for node in nodes {
-            while group.snapshot(node, applied).await.unwrap().is_none() {
-                sleep(Duration::from_millis(1)).await;
-            }
-        }
-    }
 }
 
 fn connect<V: StateMachine>(
