@@ -418,6 +418,9 @@ impl Client {
                     SnapshotReadResult::TooLarge => {
                         return Err(shardkv::Error::ReplyTooLarge.into());
                     }
+                    SnapshotReadResult::Unavailable(cause) => {
+                        return Err(shardkv::Error::Unavailable(cause).into());
+                    }
                     SnapshotReadResult::Timeout => {
                         return Err(shardkv::Error::Unreachable(String::new()).into());
                     }

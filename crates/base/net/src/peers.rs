@@ -274,7 +274,7 @@ impl ConnectionPool {
                 retries.is_reply_too_large = true;
             }
             CallError::Denied(denied) => {
-                retries.refusal = Some(crate::ClientError::Denied(*denied))
+                retries.refusal = Some(crate::ClientError::Denied(*denied));
             }
             _ => {}
         }

@@ -10,10 +10,8 @@ use table::{Page, Scan, Timestamp, Version};
 use txn2pc::TxnId;
 
 use crate::{
-    store::{
-        backup::{BackupCommand, BackupQuery, BackupReply},
-        restore::{RestoreCommand, RestoreMark},
-    },
+    restore::{RestoreCommand, RestoreMark},
+    store::backup::{BackupCommand, BackupQuery, BackupReply},
     watch::{Changes, ChangesQuery},
 };
 

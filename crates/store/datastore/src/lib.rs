@@ -42,13 +42,14 @@
 //! # Where to start reading
 //!
 //! `store.rs` wraps the participant of `txn2pc`, and `store/scheduler.rs` its scheduler. Each feature
-//! has one file in `store/` and one in `client/`; [`watch`] and `backup.rs` have the protocols between
-//! the two. The chapter on the data model in Synod's book explains the design.
+//! has one file in `store/` and one in `client/`; [`watch`], `backup.rs` and `restore.rs` have what passes
+//! between the two. The chapter on the data model in Synod's book explains the design.
 
 mod backup;
 mod client;
 mod command;
 mod request;
+mod restore;
 pub mod server;
 mod store;
 pub mod watch;
@@ -59,13 +60,9 @@ pub use client::{
     watch::{Watch, WatchError},
 };
 pub use command::{Command, LAYER, Query, QueryResult, Response};
+pub use restore::{Put, RestoreId, RestoreMark, RestorePhase};
 pub use shardkv::{Error, Expect};
-pub use store::{
-    Store,
-    backup::MAX_PAUSE,
-    restore::{Put, RESTORE_UNFINISHED, RestoreId, RestoreMark, RestorePhase},
-    watch::MAX_HISTORY_BYTES,
-};
+pub use store::{Store, backup::MAX_PAUSE, restore::RESTORE_UNFINISHED, watch::MAX_HISTORY_BYTES};
 pub use table::{
     Change, Entry, Expiry, KeyRange, MAX_KEY, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_VALUE, Page,
     Projection, Scan, Timestamp, Version, Write, entry_bytes,
@@ -76,13 +73,12 @@ pub use txn2pc::Connections;
 pub mod internals {
     pub use crate::backup::{BackupDriver, BackupFailed, BackupRequest};
     pub use crate::request::{ShardCommand, ShardQuery};
+    pub use crate::restore::{MAX_KEYS_PER_WRITE, RestoreCommand, RestoreStep};
     pub use crate::store::Lower;
     pub use crate::store::backup::{
         BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, ShardCopy,
     };
     pub use crate::store::expiry::MAX_KEYS_PER_TICK;
-    pub use crate::store::restore::{
-        MAX_KEYS_PER_CLEAR, MAX_KEYS_PER_WRITE, RestoreCommand, RestoreStep,
-    };
+    pub use crate::store::restore::MAX_KEYS_PER_CLEAR;
     pub use crate::store::scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler};
 }

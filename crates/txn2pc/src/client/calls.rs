@@ -101,7 +101,6 @@ impl Client {
             Ok(reply) => RequestResult::OnlyReply(reply),
             Err(Error::Unreachable(_)) if attempts.was_turned_away => RequestResult::Busy,
             Err(Error::Unreachable(_)) => RequestResult::Unreachable,
-            Err(Error::Unavailable(cause)) => RequestResult::Unavailable(cause),
             Err(error) => to_request_result(Err(error)),
         }
     }
@@ -155,6 +154,7 @@ fn to_request_result(result: Result<ShardReply, Error>) -> RequestResult {
         Ok(reply) => RequestResult::Reply(reply),
         Err(Error::TooLarge) => RequestResult::TooLarge,
         Err(Error::NoSpace(node)) => RequestResult::NoSpace(node),
+        Err(Error::Unavailable(cause)) => RequestResult::Unavailable(cause),
         Err(_) => RequestResult::Timeout,
     }
 }

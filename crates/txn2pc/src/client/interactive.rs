@@ -542,6 +542,9 @@ impl Inner {
             match self.client.read_snapshot(SnapshotRead::validate(read_set, &map)).await {
                 SnapshotReadResult::Values(_) => Ok(()),
                 SnapshotReadResult::Contended => Err(PREEMPTED),
+                SnapshotReadResult::Unavailable(cause) => {
+                    Err(shardkv::Error::Unavailable(cause).into())
+                }
                 _ => Err(Error::Store(shardkv::Error::Unreachable(String::new()))),
             }
         })

@@ -43,6 +43,8 @@ pub enum SnapshotReadResult {
     TooLarge,
     /// A group did not answer in time.
     Timeout,
+    /// A group refuses reads, for this cause.
+    Unavailable(String),
 }
 
 /// Drives a consistent read of keys in any groups.
@@ -201,6 +203,9 @@ impl SnapshotRead {
             RequestResult::Reply(ShardReply::Split) => {
                 self.is_per_shard = true;
                 return self.read_again(by_owner);
+            }
+            RequestResult::Unavailable(cause) => {
+                return self.finish(SnapshotReadResult::Unavailable(cause));
             }
             _ => return self.finish(SnapshotReadResult::Timeout),
         }

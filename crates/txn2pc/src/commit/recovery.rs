@@ -602,7 +602,10 @@ impl RecoveryManager {
             Some(running) if running.generation == generation => &mut running.resolver,
             _ => return Vec::new(),
         };
-        let timed_out = matches!(result, RequestResult::Timeout | RequestResult::NoSpace(_));
+        let timed_out = matches!(
+            result,
+            RequestResult::Timeout | RequestResult::NoSpace(_) | RequestResult::Unavailable(_)
+        );
         let requests = resolver.on_result(request_id, result, by_owner);
 
         // Once the status is known, a failed request ends the resolver, so that a group that is

@@ -17,7 +17,7 @@ use cluster::{
 use lockmgr::{LockMode, LockSpec};
 use net::{Identity, fetch_info, handshake::VersionRange};
 use paxosrsm::{Codec, StateMachine, client::Connections};
-use protocol::Gid;
+use protocol::{ClusterVersion, Gid};
 use shardkv::{
     WriteRequest,
     layer::{OpenRequests, ReplyKind, Request, Route},
@@ -44,7 +44,7 @@ async fn node_reports_its_build_after_a_downgrade() {
     let mut simulation = Simulation::with(3, 1).await;
     let node = simulation.id(3).await;
     let registry = simulation.wait_for_layout(3, 1).await.registry;
-    let later = Build { version: "9.0.0".into(), wire: VersionRange { oldest: 1, newest: 9 } };
+    let later = Build { version: "9.0.0".into(), wire: VersionRange { oldest: 2, newest: 9 } };
     let identity = Identity::caller(Some(node));
     let connections = connect(&simulation, &registry, identity, Gid::NONE);
     let client = paxosrsm::Client::<Registry>::with_connections(connections, 1);
@@ -55,7 +55,9 @@ async fn node_reports_its_build_after_a_downgrade() {
 
     simulation.start(3).await;
     let reported = async {
-        while client.query(()).await.unwrap().nodes[&node].build != Build::default() {
+        while client.query(()).await.unwrap().nodes[&node].build
+            != Build::at(ClusterVersion::NEWEST)
+        {
             sleep(Duration::from_millis(100)).await;
         }
     };

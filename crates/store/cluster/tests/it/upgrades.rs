@@ -35,9 +35,11 @@ async fn old_cluster() -> Simulation {
 
     let mut simulation = Simulation::new();
     write_atomically(&*simulation.volume(1).disk(""), NODE_FILE, &file.encode()).unwrap();
-    for machine in 1..=4 {
+    for machine in 1..=3 {
         simulation.start(machine).await;
     }
+    simulation.wait_for_layout(3, 1).await;
+    simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
     simulation
 }

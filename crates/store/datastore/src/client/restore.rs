@@ -9,7 +9,7 @@ use super::{Client, add_served, ask_owners};
 use crate::{
     Command, Error, KeyRange, Put, Query, QueryResult, Response,
     request::{ShardCommand, ShardQuery},
-    store::restore::{RestoreCommand, RestoreId, RestoreMark, RestorePhase, RestoreStep},
+    restore::{RestoreCommand, RestoreId, RestoreMark, RestorePhase, RestoreStep},
 };
 
 type Marks = BTreeMap<ShardId, RestoreMark>;

@@ -255,7 +255,7 @@ fn restored_key_expires() {
 
     let mut leader = LoneScheduler::new(&group);
     leader.epoch = Some(Duration::from_secs(1));
-    let tick = leader.wake(&group, Time::ZERO).expect("a tick");
+    let tick = leader.wake(&group, Time::ZERO.plus(Duration::from_secs(1))).expect("a tick");
     group.apply(tick);
     assert_eq!(keys(&group), 1);
 }

@@ -69,10 +69,10 @@ fn backup_of_0_1_is_restored_and_a_newer_one_is_refused() {
 }
 
 /// Sets the byte at `offset` to 99 in the first file below `dir` whose path starts with `prefix`, as a
-/// later release would. Returns the former byte.
-fn raise_version(dir: &Path, prefix: &str, offset: usize) -> u8 {
+/// later release would.
+fn raise_version(dir: &Path, prefix: &str, offset: usize) {
     let (path, mut bytes) = files(dir).split_off(&dir.join(prefix)).pop_first().unwrap();
-    let former = std::mem::replace(&mut bytes[offset], 99);
+    bytes[offset] = 99;
     // The other files are refused before their checksum is read.
     if prefix.ends_with("snap-") {
         let (body, trailer) = bytes.split_last_chunk_mut::<12>().unwrap();
@@ -85,20 +85,21 @@ fn raise_version(dir: &Path, prefix: &str, offset: usize) -> u8 {
         *checksum = crc32c::crc32c(body).to_le_bytes();
     }
     fs::write(path, bytes).unwrap();
-    former
 }
 
 #[test]
 fn directory_with_a_newer_file_is_refused_untouched() {
     // The locks are the last replica that a node opens.
-    for kind in ["node", "locks/identity", "locks/wal-", "locks/snap-"] {
+    for (kind, newest) in
+        [("node", 2), ("locks/identity", 5), ("locks/wal-", 2), ("locks/snap-", 5)]
+    {
         let machines = machines_of("0.1");
         let dir = machines.path("data-1");
-        let own = raise_version(&dir, kind, VERSION_OFFSET);
+        raise_version(&dir, kind, VERSION_OFFSET);
         let before = files(&dir);
         for line in [&machines.line(1), "node recover --data data-1 --yes", "wal verify data-1"] {
             let (code, log) = machines.spawn(line).wait_for_exit();
-            let message = format!("format version 99 and this program reads version {own}");
+            let message = format!("format version 99 and this program reads version {newest}");
             assert!(code == EXIT_ENVIRONMENT && log.contains(&message), "{line}: {code}: {log}");
             assert!(files(&dir) == before, "`{line}` has changed a directory with a newer {kind}");
         }

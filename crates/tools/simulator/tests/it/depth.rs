@@ -39,7 +39,7 @@ fn only_a_test_that_depends_on_the_depth_says_so() {
     for (test, does_matter) in
         [("depth::seeds_are_printed", true), ("depth::one_seed_is_run", false)]
     {
-        let file = format!("{}/depth-matters-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+        let file = std::env::temp_dir().join(format!("depth-matters-{}", std::process::id()));
         let mut run = std::process::Command::new(std::env::current_exe().unwrap());
         run.args([test, "--exact", "--ignored"])
             .env("SYNOD_DEPTH", "shallow")
