@@ -310,9 +310,14 @@ impl Processes {
     /// Starts a node, and creates its directory the first time. Its output goes to a `.log` file
     /// beside that.
     pub fn start(&mut self, node: NodeId) -> io::Result<()> {
+        self.start_with(node, &self.program.clone(), &[])
+    }
+
+    /// Like [`start`](Self::start), with another binary and with further `flags`, as in an upgrade.
+    pub fn start_with(&mut self, node: NodeId, program: &Path, flags: &[&str]) -> io::Result<()> {
         let data = self.data_dir(node);
-        let mut command = Command::new(&self.program);
-        command.args(self.arguments(node).split_whitespace());
+        let mut command = Command::new(program);
+        command.args(self.arguments(node).split_whitespace()).args(flags);
         match self.topology {
             Topology::Start(_) => {
                 command.arg("--data").arg(&data);
