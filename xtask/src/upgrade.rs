@@ -1,5 +1,6 @@
 //! `cargo xtask upgrade`: checks today's code against the last release, which comes out of git.
 
+mod cluster;
 mod programs;
 
 use std::{
@@ -44,7 +45,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     for stage in [Stage::Cluster, Stage::Programs] {
         if options.stage.is_none_or(|only| only == stage) {
             has_passed &= match stage {
-                Stage::Cluster => true,
+                Stage::Cluster => cluster::run(workspace, &release)?,
                 Stage::Programs => programs::run(workspace, &release)?,
             };
         }
