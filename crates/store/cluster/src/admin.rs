@@ -178,7 +178,9 @@ impl Admin {
                         Err(_) => {}
                     }
                 }
-                if result.is_ok() && !is_any_behind {
+                // Until the overview has the version, a report of the status would still advise this step.
+                let is_reported = self.registry.cluster_version() >= version;
+                if result.is_ok() && !is_any_behind && is_reported {
                     return result;
                 }
             }

@@ -71,7 +71,8 @@ async fn assert_closed(simulation: &Simulation, client: &Client) {
         assert_eq!(error.to_string(), format!("not applied: {RESTORE_UNFINISHED}"));
     }
 
-    assert!(client.store().backup().await.is_err(), "a part of a store was backed up");
+    let refusal = client.store().backup().await.err().expect("no part of a store is backed up");
+    assert_eq!(refusal.to_string(), format!("not applied: {RESTORE_UNFINISHED}"));
     assert_eq!(client_obstacle(client).await.unwrap(), RESTORE_UNFINISHED);
     let report = simulation.inspect().await;
     assert_eq!(report.health.level, HealthLevel::Alarm);

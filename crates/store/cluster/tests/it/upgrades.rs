@@ -137,4 +137,5 @@ async fn stopped_spare_of_the_old_release_holds_the_version_back() {
     simulation.start(4).await;
     simulation.admin().await.finalize_upgrade().await.unwrap();
     assert_stored(&simulation, 4, ClusterVersion::V2);
+    assert_eq!(simulation.status().await, "healthy: 4 of 4 nodes up, 1 more can fail");
 }

@@ -20,8 +20,8 @@ pub(crate) struct Rounds {
     pub(crate) driver: BackupDriver,
     pending: PendingCalls<Gid>,
     replies: BTreeMap<Gid, BackupReply>,
-    /// Set once a group has refused a request for the client's role.
-    denied: Option<net::Denied>,
+    /// Set once a group has refused a request for a cause that a repeat would meet again.
+    refusal: Option<BackupError>,
     /// The keys of the latest round, until they are taken.
     page: Option<Vec<(Bytes, Entry)>>,
     /// How the attempt has ended. The remaining calls then only free the groups' images.
@@ -34,7 +34,7 @@ impl Rounds {
             driver,
             pending: PendingCalls::default(),
             replies: BTreeMap::new(),
-            denied: None,
+            refusal: None,
             page: None,
             end: None,
         }
@@ -55,11 +55,11 @@ impl Rounds {
                 self.page = Some(page);
                 Vec::new()
             }
-            // To the driver, a group that has refused the client's role looks like a silent one.
-            Err(failure) => match self.denied {
-                Some(denied) => self.end(Err(BackupError::Denied(denied))),
-                None => self.end(Err(failure.into())),
-            },
+            // To the driver, a group that has refused looks like a silent one.
+            Err(failure) => {
+                let error = self.refusal.take().unwrap_or_else(|| failure.into());
+                self.end(Err(error))
+            }
         }
     }
 
@@ -100,7 +100,9 @@ impl Task for Rounds {
                     Ok(reply) => {
                         self.replies.insert(gid, reply);
                     }
-                    Err(Error::Denied(denied)) => self.denied = Some(denied),
+                    Err(refusal @ (Error::Denied(_) | Error::Unavailable(_))) => {
+                        self.refusal = Some(refusal.widen());
+                    }
                     Err(_) => {}
                 }
                 if !self.pending.is_empty() || self.end.is_some() {

@@ -44,8 +44,9 @@ impl Client {
                 Ok(()) => return Ok(backup),
                 Err(failure) => failure,
             };
-            let is_denied = matches!(failure, BackupError::Denied(_));
-            if is_denied || attempts == MAX_ATTEMPTS || environment.now() >= deadline {
+            let is_refused =
+                matches!(failure, BackupError::Denied(_) | BackupError::Unavailable(_));
+            if is_refused || attempts == MAX_ATTEMPTS || environment.now() >= deadline {
                 return Err(failure);
             }
 

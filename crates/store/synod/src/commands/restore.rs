@@ -221,8 +221,10 @@ fn has_keys() -> CliError {
 
 fn old_version(store_addr: &StoreAddr) -> CliError {
     let step = match store_addr {
-        StoreAddr::Cluster { .. } => "upgrade its nodes and run `synod finalize-upgrade`",
-        _ => "upgrade its nodes and restart them with --cluster-version 2",
+        StoreAddr::Cluster { .. } => {
+            "once all nodes run this release, run `synod finalize-upgrade`"
+        }
+        _ => "once all nodes run this release, restart them with --cluster-version 2",
     };
     CliError::new(Exit::Refused, format!("{}: {step}", RestoreRefusal::OldVersion))
 }
