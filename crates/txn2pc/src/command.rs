@@ -146,8 +146,9 @@ impl Command {
         write.op.key()
     }
 
-    /// Returns the incoming shard that the group may serve after this command: one to which it adds a
-    /// chunk, or one that it starts without keys.
+    /// Returns the incoming shard that the group may serve after this command.
+    ///
+    /// The command adds a chunk to that shard, or starts it without keys.
     #[must_use]
     pub fn incoming_shard(&self) -> Option<ShardId> {
         let Self::Shardkv(shardkv::Command::Migrator(command)) = self else { return None };

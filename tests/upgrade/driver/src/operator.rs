@@ -153,7 +153,7 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Restarts a node with the release that no other node of its set runs, and keeps it away for so
+    /// Restarts a node with the release that no other node of its set runs. The node stays away for so
     /// long that it needs a snapshot of its group.
     ///
     /// Only a group of keys gets far enough ahead. But each replica starts from a snapshot that the
