@@ -74,7 +74,11 @@ fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
         round_trip::<M::Query>(&bytes);
 
         let mut requests = Vec::from([false, true].map(|is_command| {
-            let caller = net::Caller { node: Some(ME), role: net::Role::Node, version: paxosrsm::ClusterVersion::NEWEST };
+            let caller = net::Caller {
+                node: Some(ME),
+                role: net::Role::Node,
+                version: paxosrsm::ClusterVersion::NEWEST,
+            };
             let request = ClientRequest { is_command, bytes: bytes.clone(), membership: None };
             Request::Unvalidated(caller, request)
         }));
