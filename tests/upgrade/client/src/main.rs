@@ -4,7 +4,7 @@
 
 use std::{
     io::{self, Write as _},
-    thread,
+    process, thread,
     time::Duration,
 };
 
@@ -36,7 +36,13 @@ async fn main() -> Result<()> {
 
     // A thread reads the input, because the client renews its sessions between two requests.
     let (sender, mut lines) = mpsc::unbounded_channel();
-    thread::spawn(move || io::stdin().lines().try_for_each(|line| sender.send(line)));
+    thread::spawn(move || {
+        for line in io::stdin().lines() {
+            _ = sender.send(line);
+        }
+        // The driver has ended. A call that waits for its stopped nodes must not outlive it.
+        process::exit(0);
+    });
     while let Some(line) = lines.recv().await {
         let request = serde_json::from_str(&line?)?;
         let outcome: Outcome = state.execute(request).await.map_err(|error| Failure {
