@@ -311,6 +311,10 @@ impl TxnScheduler {
                 self.pass_down(cx, Event::Skipped(request));
                 return;
             }
+            // The command may have taken a shard away. Its readers will commit at the new owner.
+            Response::Shardkv(shardkv::Response::Ok) => {
+                self.queue.release_readers_of_moved_keys(cx);
+            }
             // The command may be a write for which a locking read is waiting.
             _ => self.wake_locking_reads(cx, &request),
         }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::state::TableState;
+use super::state::{Phase, TableState};
 use crate::{
     Grant, LockMode, LockRequestId, Locker, Name, Policy, Refusal, Reply, Token, policy::Priority,
 };
@@ -103,6 +103,12 @@ impl TableState {
     pub fn held_by(&self, locker: Locker) -> impl Iterator<Item = Grant> {
         let held = self.live_locker(locker).into_iter().flat_map(|state| &state.held);
         held.map(|(name, hold)| Grant { name: name.clone(), mode: hold.mode, token: hold.token })
+    }
+
+    /// Returns each lock that is held by a locker that is not prepared, with that locker.
+    pub fn unprepared_holds(&self) -> impl Iterator<Item = (Locker, &Name)> {
+        let unprepared = self.lockers.iter().filter(|(_, state)| state.phase != Phase::Prepared);
+        unprepared.flat_map(|(locker, state)| state.held.keys().map(|name| (*locker, name)))
     }
 
     /// Returns the number of holders and waiters, summed over all locks.

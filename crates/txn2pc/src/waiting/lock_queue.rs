@@ -18,7 +18,11 @@
 //! holder away. The table never takes the locks of a *prepared* transaction, which may be committed
 //! already. A deadlock of prepared transactions is left to `stuck.rs`.
 
-use std::{collections::VecDeque, mem, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use lockmgr::{
@@ -46,6 +50,8 @@ const MAX_TABLE_BYTES: usize = 32 << 20;
 /// The bytes that a waiting request counts for each of its locks. This also bounds the work of a step
 /// that grants the whole queue.
 const QUEUED_LOCK_BYTES: usize = 512;
+/// The name of the empty key's lock, because the table does not allow empty names.
+const EMPTY_KEY: &[u8] = b"\0";
 
 /// A request that needs locks.
 #[derive(Debug)]
@@ -206,14 +212,30 @@ impl LockQueue {
                 // An older request of this same step may have taken the locks already.
                 !matches!(reply, Reply::Refused(Refusal::Wounded { .. }))
             }
-            // The locks stay under their lease.
-            Kind::LockingRead => true,
+            // The locks stay under their lease, unless the read is about to be sent to another group.
+            // The transaction will commit there, so nothing would release them here.
+            Kind::LockingRead => {
+                if !waiter.locks.iter().all(|lock| is_served(cx, &lock.name)) {
+                    self.release(cx, waiter.id);
+                }
+                true
+            }
         }
     }
 
     /// Releases all locks of a transaction. If one of its requests is waiting, that request is rejected.
     pub(super) fn release(&mut self, cx: &Context<'_>, id: TxnId) {
         self.apply(cx, LockCommand::Close(locker_of(id)));
+    }
+
+    /// Releases each transaction whose locking reads hold a key that this group no longer serves.
+    pub(super) fn release_readers_of_moved_keys(&mut self, cx: &Context<'_>) {
+        let holds = self.table.state().unprepared_holds();
+        let moved = holds.filter(|(_, name)| !is_served(cx, name));
+        let readers: BTreeSet<Locker> = moved.map(|(locker, _)| locker).collect();
+        for reader in readers {
+            self.apply(cx, LockCommand::Close(reader));
+        }
     }
 
     /// Ends the waits that have lasted for [`QUEUE_TIMEOUT`], and the leases that are over.
@@ -397,13 +419,18 @@ pub(super) fn locker_of(id: TxnId) -> Locker {
 
 /// Returns the lock for one access to a key: exclusive for a write, and shared for a read.
 pub(super) fn lock(key: &Bytes, access: Access) -> LockSpec {
-    // The table does not allow empty names.
-    let name = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
+    let name = if key.is_empty() { Bytes::from_static(EMPTY_KEY) } else { key.clone() };
     let mode = match access {
         Access::Read => LockMode::S,
         Access::Write => LockMode::X,
     };
     LockSpec { name: Name(name), mode }
+}
+
+/// Returns whether this group serves a key whose lock has this name.
+fn is_served(cx: &Context<'_>, Name(name): &Name) -> bool {
+    let serves = |key: &[u8]| cx.participant.group.shard_for_key(key).is_some();
+    serves(name) || (name == EMPTY_KEY && serves(b""))
 }
 
 /// Sorts the locks by name, and keeps only the strongest one for each key.

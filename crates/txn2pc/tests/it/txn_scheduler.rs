@@ -11,6 +11,8 @@ use paxosrsm::{
     snapshot::Restored,
 };
 use protocol::{DurableCore, Lsn, NodeId};
+use shardkv::{Gid, MigratorCommand};
+use shardmaster::Change;
 use simulator::{Driver, b};
 use table::MAX_VALUE;
 use txn2pc::{
@@ -22,7 +24,8 @@ use txn2pc::{
 };
 
 use crate::fixture::{
-    Harness, append, body, exec_command, id, prepare_command, value, write_command, write_done,
+    Harness, append, body, exec_command, id, migrator, prepare_command, value, write_command,
+    write_done,
 };
 
 /// The driver's events show only the bytes of a request.
@@ -36,9 +39,14 @@ struct Leader(Driver<Replica<SingleNode>>);
 impl Leader {
     /// Creates a leader at which transaction 1 has prepared a write of `0a`.
     fn new() -> Self {
+        Self::of(Harness::new(1, &[1]).group(1))
+    }
+
+    /// Like [`new`](Self::new), for a group that starts with this state.
+    fn of(group: &Participant) -> Self {
         simulator::begin_run();
         let me = NodeId(1);
-        let restored = Restored::initial(Harness::new(1, &[1]).group(1).clone());
+        let restored = Restored::initial(group.clone());
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(me), consensus, restored);
         let mut leader = Self(Driver::new(DurableCore::new(me, replica, Lsn(0))));
@@ -489,6 +497,40 @@ fn abandoned_locking_read_does_not_take_its_lock_again() {
     leader.0.call(None, Request::query(encoded(&release)));
     let next = leader.lock(3, "0b");
     assert_eq!(leader.take_result(next), found("y", 2));
+}
+
+/// The transaction commits at the shard's owner, so nothing would release its lock here.
+#[test]
+fn locking_read_keeps_no_lock_in_a_group_that_does_not_serve_its_key() {
+    let mut leader = Leader::of(Harness::new(2, &[1, 2]).group(1));
+    for txn in [2, 3] {
+        let read = leader.lock(txn, "1a");
+        let result = leader.take_result(read);
+        assert!(matches!(result, Some(QueryResult::WrongGroup(_))), "read {txn}: {result:?}");
+    }
+}
+
+#[test]
+fn locking_read_loses_its_lock_when_its_shard_leaves() {
+    let mut harness = Harness::new(3, &[1, 2]);
+    let mut leader = Leader::of(harness.group(1));
+    let [_, behind_leaving_key] = [2, 3].map(|txn| leader.lock(txn, "2a"));
+    let [_, behind_staying_key] = [4, 5].map(|txn| leader.lock(txn, "0b"));
+
+    let shard = ShardId(2);
+    harness.change(Change::Move(shard, Gid(2)));
+    let map = harness.master.latest();
+    leader.send(&migrator(MigratorCommand::Reconfigure(Box::new(map.clone()))));
+    assert_eq!(
+        leader.take_result(behind_leaving_key),
+        None,
+        "the shard is served until it freezes"
+    );
+    leader.send(&migrator(MigratorCommand::Freeze { shard, config: map.num }));
+
+    let result = leader.take_result(behind_leaving_key);
+    assert!(matches!(result, Some(QueryResult::WrongGroup(_))), "{result:?}");
+    assert_eq!(leader.take_result(behind_staying_key), None);
 }
 
 #[test]

@@ -25,6 +25,8 @@ impl TxnScheduler {
         self.timestamps.forget_old(cx.now);
         self.decisions.forget_lost(cx.now);
         self.forget_lost_writes(cx);
+        // A leader gets no event for a command with which its predecessor has given a shard away.
+        self.queue.release_readers_of_moved_keys(cx);
 
         let prepared = cx.participant.prepared();
         let tracked: Vec<TxnId> = self.stuck.tracked.keys().copied().collect();
