@@ -142,6 +142,7 @@ impl Scenario<'_> {
         let [node, ..] = self.first_set;
         self.operator.restart(node, New)?;
         self.operator.wait_for_versions(1, 2)?;
+        self.operator.workload.note_all_nodes_are_new();
         self.operator.kill_leader("group 2")
     }
 

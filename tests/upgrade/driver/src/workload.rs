@@ -112,6 +112,7 @@ struct Shared {
     programs: Programs,
     addrs: String,
     is_stopped: AtomicBool,
+    are_all_nodes_new: AtomicBool,
     records: Mutex<Records>,
 }
 
@@ -193,6 +194,7 @@ impl Workload {
             programs: programs.clone(),
             addrs: addrs.to_owned(),
             is_stopped: AtomicBool::new(false),
+            are_all_nodes_new: AtomicBool::new(false),
             records: Mutex::default(),
         });
 
@@ -210,6 +212,11 @@ impl Workload {
 
         let threads = workers.into_iter().map(|(worker, run)| spawn(worker, run)).collect();
         Ok(Self { shared, threads: Mutex::new(threads) })
+    }
+
+    /// Tells the clients that no node will run the old release again.
+    pub(crate) fn note_all_nodes_are_new(&self) {
+        self.shared.are_all_nodes_new.store(true, Relaxed);
     }
 
     pub(crate) fn progress(&self) -> Progress {

@@ -1,6 +1,6 @@
 //! Transactions that read lists and append to them, which must be strictly serializable.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use history_checker::{
@@ -17,11 +17,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 const LISTS: u64 = 10;
 /// The number of lists that a transaction draws. Most transactions thus span both groups.
 const DRAWS: usize = 3;
-/// The list in the moving shard. Only the final transaction reads it.
+/// The list in the moving shard. It is read only once all nodes are new.
 ///
-/// A leader of 0.1.0 keeps the lock of a read when the shard leaves, until a lease of 3 s ends. This shard
-/// returns sooner, so writers would wait for that lease, with or without an upgrade. Any read can take
-/// such a lock, because a transaction that is retried locks what it reads.
+/// A leader of 0.1.0 keeps the lock of a read in a shard that it does not serve, until a lease of 3 s ends.
+/// Writers would wait for that lease, with or without an upgrade. Any read can take such a lock, because
+/// a transaction that is retried locks what it reads.
 const MOVING_LIST: u64 = 0;
 
 fn list(number: u64) -> String {
@@ -35,9 +35,10 @@ pub(super) fn run(worker: &mut Worker) -> Result<()> {
         let mut steps = Vec::new();
         for number in numbers {
             let key = list(number);
+            let may_read = number != MOVING_LIST || worker.shared.are_all_nodes_new.load(Relaxed);
             steps.push(match worker.rng.below(4) {
-                0 if number != MOVING_LIST => Step::Read { key },
-                1 if number != MOVING_LIST => Step::ReadForUpdate { key },
+                0 if may_read => Step::Read { key },
+                1 if may_read => Step::ReadForUpdate { key },
                 _ => Step::Append { key, value: worker.unique_value() },
             });
         }
