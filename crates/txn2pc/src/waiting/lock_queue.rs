@@ -209,8 +209,8 @@ impl LockQueue {
             // From now on the locks have no lease, and no older request can take them away.
             Kind::Prepare(_) => {
                 let reply = self.apply(cx, LockCommand::Prepare(locker_of(waiter.id)));
-                // An older request of this same step may have taken the locks already.
-                !matches!(reply, Reply::Refused(Refusal::Wounded { .. }))
+                // In this same step, an older request or a shard's move may have taken the locks away.
+                matches!(reply, Reply::Done)
             }
             // The locks stay under their lease, unless the read is about to be sent to another group.
             // The transaction will commit there, so nothing would release them here.

@@ -510,27 +510,42 @@ fn locking_read_keeps_no_lock_in_a_group_that_does_not_serve_its_key() {
     }
 }
 
-#[test]
-fn locking_read_loses_its_lock_when_its_shard_leaves() {
+/// Returns a leader that still serves the outgoing shard 2, and the command that freezes that shard.
+fn leader_with_outgoing_shard() -> (Leader, Command) {
     let mut harness = Harness::new(3, &[1, 2]);
     let mut leader = Leader::of(harness.group(1));
-    let [_, behind_leaving_key] = [2, 3].map(|txn| leader.lock(txn, "2a"));
-    let [_, behind_staying_key] = [4, 5].map(|txn| leader.lock(txn, "0b"));
-
     let shard = ShardId(2);
     harness.change(Change::Move(shard, Gid(2)));
     let map = harness.master.latest();
     leader.send(&migrator(MigratorCommand::Reconfigure(Box::new(map.clone()))));
-    assert_eq!(
-        leader.take_result(behind_leaving_key),
-        None,
-        "the shard is served until it freezes"
-    );
-    leader.send(&migrator(MigratorCommand::Freeze { shard, config: map.num }));
+    (leader, migrator(MigratorCommand::Freeze { shard, config: map.num }))
+}
 
+#[test]
+fn locking_read_loses_its_lock_when_its_shard_leaves() {
+    let (mut leader, freeze) = leader_with_outgoing_shard();
+    let [_, behind_leaving_key] = [2, 3].map(|txn| leader.lock(txn, "2a"));
+    let [_, behind_staying_key] = [4, 5].map(|txn| leader.lock(txn, "0b"));
+    assert_eq!(leader.take_result(behind_leaving_key), None, "the shard is still served");
+
+    leader.send(&freeze);
     let result = leader.take_result(behind_leaving_key);
     assert!(matches!(result, Some(QueryResult::WrongGroup(_))), "{result:?}");
     assert_eq!(leader.take_result(behind_staying_key), None);
+}
+
+/// The freeze releases transaction 2, which grants `0b` to transaction 3, and then releases that one too.
+#[test]
+fn prepare_is_not_proposed_if_a_move_releases_it_in_the_step_of_its_grant() {
+    let (mut leader, freeze) = leader_with_outgoing_shard();
+    for (txn, key) in [(2, "2a"), (2, "0b"), (3, "2b")] {
+        leader.lock(txn, key);
+    }
+    leader.prepare(3, "0b");
+    leader.send(&freeze);
+    assert!(!leader.is_prepared(3));
+    leader.prepare(3, "0b");
+    assert!(leader.is_prepared(3), "its retry has found the key free");
 }
 
 #[test]
