@@ -227,6 +227,9 @@ fn created_starter_compiles_and_fails_the_first_stage() -> Result<()> {
     let project = PROJECTS.iter().find(|project| project.name == "replicated-store").unwrap();
     let options = options("replicated-store --test --json")?;
     begin(&workspace, project)?;
+    // The starter fails at once, so optimizing Synod's crates for it would only take minutes.
+    let manifest = workspace.root.join(project.my_folder()).join("Cargo.toml");
+    fs::write(&manifest, fs::read_to_string(&manifest)?.replace("opt-level = 1", "opt-level = 0"))?;
 
     let found = serde_json::to_value(test(&workspace, project, &options)?)?;
     assert_eq!(found["verdict"], "wrong", "{found}");
