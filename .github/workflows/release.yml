@@ -16,7 +16,7 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
-  # CI runs only a part of the mutants.
+  # CI runs only a part of the mutants, and few seeds on the replaced parts.
   mutants:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -27,6 +27,7 @@ jobs:
           toolchain: ${{ env.RUST_VERSION }}
       - uses: Swatinem/rust-cache@v2
       - run: cargo xtask mutants --strict
+      - run: cargo test --package swaps --all-features
 
   build:
     needs: [test, mutants]

@@ -30,7 +30,7 @@ jobs:
           name: soak-failures
           path: target/soak
 
-  # CI runs only a part of the mutants.
+  # CI runs only a part of the mutants, and few seeds on the replaced parts.
   mutants:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -41,6 +41,7 @@ jobs:
           toolchain: ${{ env.RUST_VERSION }}
       - uses: Swatinem/rust-cache@v2
       - run: cargo xtask mutants --strict
+      - run: cargo test --package swaps --all-features
 
   fuzz:
     runs-on: ubuntu-latest
