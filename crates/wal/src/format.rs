@@ -4,7 +4,7 @@
 //! and a golden file pins it. A record's header and padded payload form a *frame*.
 //!
 //! ```text
-//! segment   header (4 KiB) | frame | frame | ...
+//! segment   header (4 KiB) | frame | frame | ... | seal, once a newer segment exists
 //! frame     header (56 bytes) | payload, padded with zeros to a multiple of 8 bytes
 //! ```
 //!
@@ -12,7 +12,11 @@
 //! truncations, and these get no LSN. Recovery must know of every frame whether it was synced, so
 //! each frame also has a *frame number*.
 
+use std::io;
+
 use protocol::{DiskId, NodeId};
+
+use crate::DiskFile;
 
 /// Format version of segments and frames.
 pub const VERSION: u32 = 2;
@@ -41,6 +45,8 @@ pub(crate) enum FrameKind {
     Truncate = 2,
     /// Has no payload. Written only to store its header's `durable_mark`.
     Mark = 3,
+    /// Ends a segment that a newer one continues. It is no frame of the log: see [`Seal`].
+    Seal = 4,
 }
 
 /// The header of a frame, with these byte offsets:
@@ -114,6 +120,7 @@ impl FrameHeader {
             1 => FrameKind::Data,
             2 => FrameKind::Truncate,
             3 => FrameKind::Mark,
+            4 => FrameKind::Seal,
             _ => return None,
         };
         if crc != crc32c::crc32c(&bytes[4..]) {
@@ -140,6 +147,45 @@ impl FrameHeader {
     /// Returns the length of the header and padded payload in bytes.
     pub(crate) fn frame_len(&self) -> usize {
         FRAME_HEADER_LEN + padded_len(self.len as usize)
+    }
+}
+
+/// A frame header behind the last frame of a segment, which says that a newer segment exists.
+///
+/// Without it, a log whose newest file was deleted would pass for an intact, shorter log.
+pub(crate) struct Seal {
+    /// The place in the file at which the segment's frames end.
+    pub(crate) offset: u64,
+    pub(crate) bytes: [u8; FRAME_HEADER_LEN],
+}
+
+impl Seal {
+    /// Returns the seal of `segment`, whose last frame has this number and header checksum.
+    pub(crate) fn new(segment: u64, offset: usize, last_frame: u64, prev_checksum: u32) -> Self {
+        let header = FrameHeader {
+            payload_crc: 0,
+            len: 0,
+            kind: FrameKind::Seal,
+            prev_checksum,
+            lsn: 0,
+            frame_number: last_frame + 1,
+            segment,
+            durable_mark: last_frame,
+        };
+        let mut bytes = [0; FRAME_HEADER_LEN];
+        header.encode(&mut bytes);
+        Self { offset: offset as u64, bytes }
+    }
+
+    /// Returns whether `file`, the contents of the segment, has this seal.
+    pub(crate) fn is_in(&self, file: &[u8]) -> bool {
+        file[self.offset as usize..].starts_with(&self.bytes)
+    }
+
+    /// Writes and syncs the seal. The header of the newer segment must be durable.
+    pub(crate) fn write(&self, file: &dyn DiskFile) -> io::Result<()> {
+        file.write_at(self.offset, &self.bytes)?;
+        file.sync()
     }
 }
 

@@ -44,12 +44,10 @@
 //! # Limits
 //!
 //! Records are read back only when the log is opened. There is no repair from peers and no
-//! encryption. Two kinds of loss go undetected:
+//! encryption.
 //!
-//! - Corruption of the last batch looks like a torn tail if the node crashed before writing
-//!   anything else. To limit this risk, a log that is idle for 20 ms records that
-//!   its last batch was synced.
-//! - Deleting the newest segment file leaves a shorter log that appears intact.
+//! Corruption of the last batch looks like a torn tail if the node crashed before writing anything
+//! else. To limit this risk, a log that is idle for 20 ms records that its last batch was synced.
 //!
 //! # Where to start reading
 //!

@@ -6,10 +6,11 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::mem;
 use std::sync::Arc;
 
-use crate::format::{FIRST_SEGMENT, FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_name};
+use crate::format::{
+    FIRST_SEGMENT, FRAME_HEADER_LEN, FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_name,
+};
 use crate::production::identity::DiskIdentity;
 use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
 use crate::scan::{Recovered, Scan, ScannedSegment};
@@ -111,11 +112,11 @@ fn resume_in_new_segment(
     // The writer's frames start as if the last segment had never been written.
     let SegmentHeader { first_frame, prev_checksum, first_lsn, .. } =
         scan.segments.last().expect("a log has a segment").header;
-    let mut segments = open_segments(&**disk, mem::take(&mut scan.segments))?;
+    let mut segments = open_segments(&**disk, &scan.segments)?;
     let replaced = segments.pop_back().expect("a log has a segment");
     let number = scan.highest_segment + 1;
     // The copy is no larger than the original, so that restarts do not make a small log grow.
-    let copied_len = (SEGMENT_HEADER_LEN + scan.last_frames.len()) as u64;
+    let copied_len = (SEGMENT_HEADER_LEN + scan.last_frames.len() + FRAME_HEADER_LEN) as u64;
     let segment_len = config.segment_len(replaced.len).max(copied_len);
     let mut writer = Writer {
         // Every recovered record is durable before the writer is returned.
@@ -142,6 +143,14 @@ fn resume_in_new_segment(
     let FreeSegment { len, file, .. } = create_segment(&**disk, number, segment_len)?;
     let copy = LiveSegment { number, len, file, first_lsn };
     writer.write_copy(copy, &mut scan.last_frames)?;
+
+    // The replaced segment needs a seal too, because a crash may keep its file from being recycled.
+    // An older one lacks its seal after a crash in a rotation, or if release 0.1.0 wrote it.
+    for ScannedSegment { header, missing_seal, .. } in &scan.segments {
+        if let Some(seal) = missing_seal {
+            seal.write(&*disk.open(&segment_name(header.segment))?)?;
+        }
+    }
     writer.pool.release(replaced, writer.is_space_low);
 
     // An empty batch releases the segments that are no longer needed.
@@ -154,15 +163,12 @@ fn resume_in_new_segment(
 }
 
 /// Opens the file of each scanned segment.
-fn open_segments(
-    disk: &dyn Disk,
-    scanned: Vec<ScannedSegment>,
-) -> io::Result<VecDeque<LiveSegment>> {
+fn open_segments(disk: &dyn Disk, scanned: &[ScannedSegment]) -> io::Result<VecDeque<LiveSegment>> {
     let mut segments = VecDeque::new();
-    for ScannedSegment { header, len } in scanned {
+    for ScannedSegment { header, len, .. } in scanned {
         segments.push_back(LiveSegment {
             number: header.segment,
-            len,
+            len: *len,
             file: disk.open(&segment_name(header.segment))?,
             first_lsn: header.first_lsn,
         });

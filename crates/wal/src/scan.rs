@@ -21,8 +21,8 @@ use protocol::Lsn;
 use crate::disk::read_file;
 use crate::error::Corruption;
 use crate::format::{
-    DecodedHeader, FRAME_HEADER_LEN, FrameHeader, FrameKind, SEGMENT_HEADER_LEN, SegmentHeader,
-    VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
+    DecodedHeader, FRAME_HEADER_LEN, FrameHeader, FrameKind, SEGMENT_HEADER_LEN, Seal,
+    SegmentHeader, VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
 };
 use crate::production::identity::DiskIdentity;
 use crate::{Disk, OpenError};
@@ -31,6 +31,8 @@ use crate::{Disk, OpenError};
 pub(crate) struct ScannedSegment {
     pub(crate) header: SegmentHeader,
     pub(crate) len: u64,
+    /// The seal that the file lacks: the last segment always does.
+    pub(crate) missing_seal: Option<Seal>,
 }
 
 /// The records that the scan has found so far.
@@ -161,6 +163,13 @@ impl Scan {
         let cursor = self.scan_frames(bytes, name, header.segment, start, end_frame, visit)?;
         self.last_frame = cursor.frame_number - 1;
 
+        let seal = Seal::new(header.segment, cursor.offset, self.last_frame, cursor.prev_checksum);
+        let is_sealed = seal.is_in(bytes);
+        if is_sealed && next.is_none() {
+            let reason = "the log goes on in a newer file, which is missing or has no valid header";
+            return Err(corruption_at(name, bytes, &cursor, reason));
+        }
+
         // The writer begins a segment only after it has synced all earlier frames. So only the last
         // segment can have a torn tail.
         match next {
@@ -172,12 +181,16 @@ impl Scan {
             return Err(corruption_at(name, bytes, &cursor, reason));
         }
 
-        self.segments.push(ScannedSegment { header: header.clone(), len: bytes.len() as u64 });
+        self.segments.push(ScannedSegment {
+            header: header.clone(),
+            len: bytes.len() as u64,
+            missing_seal: if is_sealed { None } else { Some(seal) },
+        });
         Ok(())
     }
 
     /// Reads the frames of `segment` from `cursor` on, and returns the place after the last of them.
-    /// Stops at the first invalid frame, or at `end_frame`, where the next segment takes over.
+    /// Stops at the first invalid frame, at a seal, or at `end_frame`, where the next segment takes over.
     fn scan_frames(
         &mut self,
         bytes: &[u8],
@@ -196,6 +209,9 @@ impl Scan {
             let Some((header, checksum)) = verify_frame(&bytes[cursor.offset..], &expected) else {
                 break;
             };
+            if header.kind == FrameKind::Seal {
+                break;
+            }
 
             let payload = &bytes[cursor.offset + FRAME_HEADER_LEN..][..header.len as usize];
             let Some(body) = self.records.apply(&header, payload) else {
@@ -279,6 +295,7 @@ impl ScannedRecords {
     /// not the next one.
     fn apply<'a>(&mut self, header: &FrameHeader, payload: &'a [u8]) -> Option<FrameBody<'a>> {
         match header.kind {
+            FrameKind::Seal => unreachable!("the frames end before a seal"),
             FrameKind::Mark => Some(FrameBody::Mark),
             FrameKind::Truncate => {
                 self.truncate_prefix(header.lsn);

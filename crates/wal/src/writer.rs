@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::LOW_SPACE_SEGMENTS;
 use crate::format::{
-    FRAME_HEADER_LEN, FrameHeader, FrameKind, SEGMENT_HEADER_LEN, SegmentHeader, padded_len,
+    FRAME_HEADER_LEN, FrameHeader, FrameKind, SEGMENT_HEADER_LEN, Seal, SegmentHeader, padded_len,
     peek_payload_len, segment_name,
 };
 use crate::production::identity::DiskIdentity;
@@ -218,9 +218,11 @@ impl Writer {
     /// Completes a frame's header and buffers it, rotating first if the segment is full. The header
     /// must already hold the payload length.
     fn buffer_frame(&mut self, kind: FrameKind, lsn: u64, frame: &[u8]) -> io::Result<()> {
-        if self.offset + self.buffer.len() + frame.len() > self.current().len as usize {
+        // The segment keeps the space for its seal.
+        let needed = frame.len() + FRAME_HEADER_LEN;
+        if self.offset + self.buffer.len() + needed > self.current().len as usize {
             self.flush()?;
-            self.rotate(frame.len())?;
+            self.rotate(needed)?;
         }
 
         let header = FrameHeader {
@@ -272,16 +274,20 @@ impl Writer {
         }
     }
 
-    /// Starts a new segment with space for at least `frame_len` bytes. Its header is synced after
-    /// all earlier records and before any later one.
-    fn rotate(&mut self, frame_len: usize) -> io::Result<()> {
+    /// Starts a new segment with space for at least `needed` bytes. Its header is synced after
+    /// all earlier records, and then the old segment is sealed, before any later record.
+    fn rotate(&mut self, needed: usize) -> io::Result<()> {
         assert!(self.buffer.is_empty(), "flush before rotating");
 
         let FreeSegment { number, len, file } =
-            self.pool.take((SEGMENT_HEADER_LEN + frame_len) as u64)?;
+            self.pool.take((SEGMENT_HEADER_LEN + needed) as u64)?;
         let header = self.segment_header(number, len);
         file.write_at(0, &header.encode())?;
         file.sync()?;
+
+        let old = self.current();
+        Seal::new(old.number, self.offset, self.last_frame, self.prev_checksum)
+            .write(&*old.file)?;
 
         // The synced header includes the latest truncation.
         self.logged_first_needed = self.first_needed;

@@ -36,11 +36,13 @@ fn disk_format_matches_golden_bytes() {
         "data" => FrameKind::Data,
         "truncate" => FrameKind::Truncate,
         "mark" => FrameKind::Mark,
+        "seal" => FrameKind::Seal,
     );
     let headers = [
         sample_frame_header(FrameKind::Data, 77, b"12345678"),
         sample_frame_header(FrameKind::Truncate, 78, b""),
         sample_frame_header(FrameKind::Mark, 0, b""),
+        sample_frame_header(FrameKind::Seal, 0, b""),
     ];
     assert_eq!(headers.iter().map(|header| name_of(&header.kind)).collect::<Vec<_>>(), all_names);
     for header in headers {

@@ -1,10 +1,11 @@
 //! Detection of corrupt or missing segments.
 
-use std::assert_matches;
+use std::{assert_matches, collections::BTreeMap};
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::format::SEGMENT_HEADER_LEN;
+use wal::format::{FRAME_HEADER_LEN, SEGMENT_HEADER_LEN};
+use wal::internals::FrameBody;
 use wal::{Integrity, OpenError, SimDisk, internals::verify};
 
 use super::{inline_config, open_sim, try_open_sim};
@@ -53,10 +54,9 @@ fn bit_flip_in_finished_segment_is_corruption() {
 }
 
 #[test]
-fn missing_older_segment_is_corruption() {
+fn missing_segment_is_corruption() {
     let intact = log_with_several_segments();
-    let names = started_segments(&intact);
-    for name in &names[..names.len() - 1] {
+    for name in &started_segments(&intact) {
         let disk = intact.synced_copy();
         wal::Disk::remove(&disk, name).unwrap();
         assert!(
@@ -65,6 +65,43 @@ fn missing_older_segment_is_corruption() {
         );
         assert_matches!(verify(&disk).unwrap().integrity, Integrity::Corrupt(_));
     }
+}
+
+/// Returns a copy of `disk` without the segment that has the last frame.
+fn without_newest_segment(disk: &SimDisk) -> SimDisk {
+    let disk = disk.synced_copy();
+    let mut newest = String::new();
+    wal::internals::inspect(&disk, &mut |frame| frame.file.clone_into(&mut newest)).unwrap();
+    wal::Disk::remove(&disk, &newest).unwrap();
+    disk
+}
+
+/// Release 0.1.0 wrote no seals, and a crash in a rotation leaves none either.
+#[test]
+fn opening_a_log_seals_its_finished_segments() {
+    let disk = log_with_several_segments();
+    let mut ends = BTreeMap::new();
+    wal::internals::inspect(&disk, &mut |frame| {
+        let payload_len = match frame.body {
+            FrameBody::Data { payload, .. } => payload.len().next_multiple_of(8),
+            _ => 0,
+        };
+        ends.insert(frame.file.to_owned(), frame.offset + (FRAME_HEADER_LEN + payload_len) as u64);
+    })
+    .unwrap();
+    for (name, end) in ends {
+        let file = wal::Disk::open(&disk, &name).unwrap();
+        file.write_at(end, &[0; FRAME_HEADER_LEN]).unwrap();
+        file.sync().unwrap();
+    }
+    assert_eq!(verify(&without_newest_segment(&disk)).unwrap().integrity, Integrity::Clean);
+
+    let (_log, recovered) = open_sim(&disk, inline_config());
+    assert_eq!(recovered.records.len(), 60);
+    assert_matches!(
+        verify(&without_newest_segment(&disk)).unwrap().integrity,
+        Integrity::Corrupt(_)
+    );
 }
 
 #[test]
