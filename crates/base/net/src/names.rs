@@ -1,7 +1,8 @@
 //! Looks up the addresses of a name, and remembers them for a time in which the name server fails.
 //!
-//! Each new connection asks the name server, and its answer always wins, also the answer that the name
-//! no longer exists. Only if the name server fails or is slow does the connection use the previous answer.
+//! Each new connection asks the name server, and new addresses always win. If the name server fails, is
+//! slow or knows no such name, the connection uses the previous addresses. *No such name* is no evidence:
+//! with a source after `dns` in `nsswitch.conf`, that is how the system reports a failed name server.
 //! An outdated address does no harm, because the handshake still checks the certificate, the cluster and
 //! the node.
 
@@ -26,7 +27,7 @@ use crate::{
 /// Whether [`Network::resolve`](crate::Network::resolve) may return an earlier answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// The previous answer will do if the name server fails, or takes longer than [`LOOKUP_PATIENCE`].
+    /// The previous answer will do if the lookup fails, or takes longer than [`LOOKUP_PATIENCE`].
     PreferFresh,
     /// The name server must answer. This is for a decision that rests on who is *not* at an address.
     RequireFresh,
@@ -35,7 +36,7 @@ pub enum Freshness {
 /// The reason why a name has led to no address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    /// The name server has answered that the name has no address.
+    /// The system has found no address. The name server may have failed.
     #[error("unknown host")]
     UnknownHost,
     /// The name server has given no answer, for this reason. The name may well exist.
@@ -61,7 +62,7 @@ pub(crate) struct NameCache {
 }
 
 struct Name {
-    /// The addresses of the latest answer, unless that was *unknown host*.
+    /// The addresses of the latest lookup that has found any.
     addrs: Option<Vec<Addr>>,
     /// All callers share one lookup, so a name server that hangs costs one thread for each name.
     lookup: Option<Lookup>,
@@ -99,8 +100,8 @@ impl NameCache {
             Some(previous) if freshness == Freshness::PreferFresh => {
                 // The lookup goes on after this time, and the next caller gets its answer.
                 match timeout_at(lookup.started_at + LOOKUP_PATIENCE, lookup.answer).await {
-                    Ok(Err(LookupError::NoAnswer(_))) | Err(_) => Ok(previous),
-                    Ok(answer) => answer,
+                    Ok(Ok(addrs)) => Ok(addrs),
+                    Ok(Err(_)) | Err(_) => Ok(previous),
                 }
             }
             _ => lookup.answer.await,
@@ -136,10 +137,8 @@ impl Name {
         let Some(answer) = lookup.answer.clone().now_or_never() else { return };
 
         self.lookup = None;
-        match answer {
-            Ok(addrs) => self.addrs = Some(addrs),
-            Err(LookupError::UnknownHost) => self.addrs = None,
-            Err(LookupError::NoAnswer(_)) => {}
+        if let Ok(addrs) = answer {
+            self.addrs = Some(addrs);
         }
     }
 }

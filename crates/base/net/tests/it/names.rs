@@ -118,17 +118,20 @@ async fn fresh_answer_wins_even_if_it_comes_late() {
 }
 
 #[virtual_time::test]
-async fn name_that_no_longer_exists_is_forgotten() {
+async fn previous_answer_is_used_while_the_name_is_unknown() {
     let world = World::new().await;
     world.reach(INFO_SERVICE).await.unwrap();
 
     world.set_addrs(&[]);
-    let error = world.client.resolve(&name(), Freshness::PreferFresh).await.unwrap_err();
+    for _ in 0..2 {
+        assert_eq!(world.reach(INFO_SERVICE).await.unwrap(), SERVER);
+    }
+    let error = world.client.resolve(&name(), Freshness::RequireFresh).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::NotFound);
 
     // A failure of the name server is no reason to give up at once, so it has another kind.
     world.faults.set_name_server("client", FAILING);
-    let error = world.client.resolve(&name(), Freshness::PreferFresh).await.unwrap_err();
+    let error = world.client.resolve(&name(), Freshness::RequireFresh).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::Other);
 }
 
