@@ -32,7 +32,7 @@ fn wrong_clock(replica: &ReplicaStatus) -> Option<Notice> {
 /// Says that a group's leader has no time, and which clocks differ from its own.
 fn missing_time(group: GroupId, leader: &ReplicaStatus) -> Option<Notice> {
     let clocks = leader.clocks.as_ref().filter(|clocks| !clocks.has_time)?;
-    let effect = format!("{group} has no time, so no key expires and writes with a deadline fail");
+    let effect = format!("{group} has no time, so it serves no key that has a deadline");
 
     let offset = clocks.offset_millis.iter().find_map(|(node, millis)| describe(*node, *millis));
     Some(match offset {

@@ -8,11 +8,13 @@ mod expiry;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use paxosrsm::{
     Codec,
     scheduler::{Action, Event, Now, Pending, Scheduler},
 };
 use protocol::Time;
+use table::Timestamp;
 use txn2pc::layer::TxnScheduler;
 
 use crate::{
@@ -29,6 +31,11 @@ use expiry::ExpiryTimer;
 
 /// The time after which the leader proposes the end of a backup again.
 const END_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// A time by which every deadline has passed.
+const END_OF_TIME: Timestamp = Timestamp(u64::MAX);
+/// The cause for which a group without a time refuses the keys that have a deadline.
+const NO_TIME: &str = "the group has no time, because too few of its clocks agree, so it cannot tell \
+    whether this key has expired; set the clocks right";
 /// How long a leader keeps an image that nobody reads.
 pub const IMAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -68,6 +75,7 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
             Event::Wake => self.on_wake(now, out),
             Event::StartedLeading => {
                 self.is_leader = true;
+                self.timer.start_leading(now);
                 self.set_timers(now.local, store);
             }
             Event::StoppedLeading => {
@@ -100,6 +108,23 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
             }
             Event::Command(_, Command::Backup(_)) => {}
             Event::Command(request, _) if store.is_paused() => {
+                out.push(Action::Reject(request));
+                return;
+            }
+            Event::Command(request, Command::Txn2pc(command))
+                if self.timer.lacks_time() && names_deadline(store, &command) =>
+            {
+                out.push(self.refuse_without_time(request));
+                return;
+            }
+            Event::Query(request, query)
+                if self.timer.lacks_time()
+                    && !expired_keys(store, &query, Some(END_OF_TIME)).is_empty() =>
+            {
+                out.push(self.refuse_without_time(request));
+                return;
+            }
+            Event::Evaluated(request, _) if self.may_show_expired_key(store, &request) => {
                 out.push(Action::Reject(request));
                 return;
             }
@@ -142,7 +167,9 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         event.pass_down(&mut self.lower, now, &store.participant, out);
 
         // An entry may have deleted the keys of held reads. Or the group has lost its time, and no entry will.
-        if is_entry || (is_wake && self.timer.time_if_key_expired().is_none()) {
+        if self.timer.lacks_time() {
+            out.extend(self.expired_reads.drain().map(Action::Reject));
+        } else if is_entry || (is_wake && self.timer.time_if_key_expired().is_none()) {
             for read in self.expired_reads.release(store, self.timer.time_if_key_expired()) {
                 read.pass_down(&mut self.lower, now, &store.participant, out);
             }
@@ -153,6 +180,17 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         let backup = self.backup.as_ref().map(|backup| backup.end_at);
         let all = [self.timer.deadline(), self.watchers.deadline(), backup, self.lower.deadline()];
         all.into_iter().flatten().min()
+    }
+}
+
+/// Returns whether `command` reads or writes a key that has a deadline.
+fn names_deadline(store: &Store<impl Lower>, command: &txn2pc::Command) -> bool {
+    let has_deadline = |key: &Bytes| store.is_key_expired(key, END_OF_TIME);
+    match command {
+        txn2pc::Command::Exec { body, .. } | txn2pc::Command::Prepare { body, .. } => {
+            body.keys().any(has_deadline)
+        }
+        _ => command.written_key().is_some_and(has_deadline),
     }
 }
 
@@ -180,6 +218,33 @@ impl<S> StoreScheduler<S> {
         {
             backup.end_at = now.local.plus(END_RETRY_INTERVAL);
             out.push(propose(Command::Backup(BackupCommand::End(backup.id))));
+        }
+    }
+
+    /// Refuses a request for a key that may have expired, which a group without a time cannot tell.
+    fn refuse_without_time(&self, request: Pending) -> Action {
+        if self.timer.expects_time() {
+            Action::Reject(request)
+        } else {
+            Action::RejectForGood(request, NO_TIME)
+        }
+    }
+
+    /// Returns whether an evaluated read has met a key that should have kept it from starting. At a new
+    /// leader, the key's entry may have been applied only after the read had arrived.
+    fn may_show_expired_key(&self, store: &Store<impl Lower>, request: &Pending) -> bool {
+        let lacks_time = self.timer.lacks_time();
+        let time =
+            if lacks_time { Some(END_OF_TIME) } else { self.timer.first_time_if_key_expired() };
+        if time.is_none() {
+            return false;
+        }
+
+        match Query::decode(&request.bytes) {
+            // `cut_page` ends the page before such a key.
+            Some(Query::Scan(..)) if !lacks_time => false,
+            Some(query) => !expired_keys(store, &query, time).is_empty(),
+            None => false,
         }
     }
 

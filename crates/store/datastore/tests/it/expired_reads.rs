@@ -116,5 +116,38 @@ fn read_is_held_only_while_its_leader_can_delete_the_key() {
     assert_matches!(scheduler.step(&group, Event::StoppedLeading), Some(Action::Reject(_)));
     assert!(is_held(&mut scheduler, "0last"));
     scheduler.epoch = None;
-    assert_matches!(scheduler.step(&group, Event::Wake), Some(Action::Read(_)));
+    assert_matches!(scheduler.step(&group, Event::Wake), Some(Action::Reject(_)));
+}
+
+#[test]
+fn group_without_a_time_serves_only_the_keys_without_a_deadline() {
+    let group = group_with_backlog();
+    let mut scheduler = LoneScheduler::default();
+    scheduler.step(&group, Event::StartedLeading);
+
+    for (key, is_served) in [("0stays", true), ("0last", false)] {
+        let add = exec((3, 0), &[(key, Op::Add { delta: 5, min: 0, max: 9 })]);
+        for event in [
+            Event::Query(Pending::own(&get(key)), get(key)),
+            Event::Query(Pending::own(&scan(key)), scan(key)),
+            Event::Command(Pending::own(&add), add.clone()),
+        ] {
+            let action = scheduler.step(&group, event);
+            assert_eq!(!matches!(action, Some(Action::Reject(_))), is_served, "{key}: {action:?}");
+        }
+    }
+}
+
+/// After a restart of all nodes, the last entries are applied only once there is a leader.
+#[test]
+fn new_leader_does_not_return_an_expired_key_whose_entry_it_applies_late() {
+    let group = group_with_backlog();
+    let mut scheduler = LoneScheduler::default();
+    scheduler.epoch = Some(LATER);
+    scheduler.step(Harness::new(2, &[1]).group(1), Event::StartedLeading);
+    scheduler.step(&group, Event::EntryApplied);
+
+    let evaluated = |key| Event::Evaluated(Pending::own(&get(key)), group.query(get(key)));
+    assert_matches!(scheduler.step(&group, evaluated("0last")), Some(Action::Reject(_)));
+    assert_matches!(scheduler.step(&group, evaluated("0stays")), Some(Action::Reply(..)));
 }
