@@ -81,6 +81,18 @@ impl Connections {
         }
     }
 
+    /// Returns for how long a recovered service still opens no session, rounded up to 10 s.
+    ///
+    /// # Errors
+    ///
+    /// If no leader replies within `timeout`, or it runs release 0.1.0.
+    pub async fn grace_period(&self, timeout: Duration) -> Result<Duration, Error> {
+        match Client::new(&self.calls, 0).query(Query::GracePeriod, timeout).await? {
+            LockServiceReply::GracePeriod(left) => Ok(left),
+            _ => Err(Error::OutcomeUnknown),
+        }
+    }
+
     /// Makes all later tokens higher than `token`, so that this service can take the place of another.
     /// Returns the highest token that was issued or skipped; with token 0, that is the only effect.
     ///

@@ -410,8 +410,8 @@ pub enum Refusal {
         by: Locker,
     },
     /// A [`WaitPolicy::NoWait`] request conflicts with an expired locker whose lock delay is not
-    /// over.
-    #[error("`{0}` is in its lock-delay period: the previous locker's lease expired")]
+    /// over. For the empty name, see [`IN_GRACE_PERIOD`](crate::IN_GRACE_PERIOD).
+    #[error("{}", describe_delay(.0))]
     LockDelay(Name),
     /// Under wait-die, the request would have to wait for an older locker.
     #[error("`{name}` is held or requested by the older locker {by}")]
@@ -478,6 +478,16 @@ impl Refusal {
             _ => 0,
         }
     }
+}
+
+fn describe_delay(name: &Name) -> String {
+    if name.is_valid() {
+        return format!(
+            "`{name}` is in its lock-delay period: the previous locker's lease expired"
+        );
+    }
+    "the lock service was recovered, and grants nothing until all earlier leases have run out"
+        .to_owned()
 }
 
 fn format_cycle(edges: &[WaitEdge]) -> String {

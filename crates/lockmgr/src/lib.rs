@@ -79,6 +79,7 @@ mod client;
 mod command;
 mod message;
 mod policy;
+mod production;
 pub mod server;
 mod session;
 mod state_machine;
@@ -91,6 +92,7 @@ pub use command::{
     TableLimit, Token, WaitEdge, WaitPolicy,
 };
 pub use policy::{DEADLOCK_SEARCH_DELAY, Policy, Priority};
+pub use production::grace::IN_GRACE_PERIOD;
 pub use protocol::SeqNum;
 pub use session::{LockLoss, Session};
 pub use state_machine::{LockScheduler, LockStateMachine};
@@ -103,6 +105,7 @@ pub mod limits {
             MAX_DURATION, MAX_ENTRIES, MAX_LOCKERS, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN,
             MAX_REPORTED_EDGES,
         },
+        production::grace::MAX_GRACE_PERIOD,
         table::MAX_LOCKS_SHOWN,
     };
 }

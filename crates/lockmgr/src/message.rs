@@ -1,5 +1,7 @@
 //! The log entries, queries and replies of the lock service.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -38,6 +40,8 @@ pub enum Query {
     Inspect(Name),
     /// Returns an overview of the table.
     View,
+    /// Returns for how long a recovered service still opens no session. Release 0.1.0 refuses this query.
+    GracePeriod,
 }
 
 /// The reply to a [`LogEntry`] or a [`Query`].
@@ -61,4 +65,6 @@ pub enum LockServiceReply {
     Victims(Vec<(Locker, Refusal)>),
     /// The reply to `SkipTokens`: the highest token that was issued or skipped.
     LastToken(Token),
+    /// What is left of the grace period, rounded up. Zero if there is none.
+    GracePeriod(Duration),
 }

@@ -11,6 +11,8 @@
 
 mod leader;
 
+use std::time::Duration;
+
 use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
     LazySnapshot,
@@ -25,6 +27,7 @@ use crate::{
     CancelReason, Command, LockEvent, Locker, LockerOptions, Policy, Refusal, Reply, TableState,
     Token,
     message::{LockServiceReply, LogEntry, Query},
+    production::grace,
     table::{ENTRY_BYTES, LOCKER_BYTES},
 };
 pub use leader::LockScheduler;
@@ -81,13 +84,22 @@ impl LockStateMachine {
         &self.state
     }
 
-    /// Prepares a state that lacks the end of its log for new use: ends all sessions, and skips
-    /// `count` tokens.
+    /// Prepares a state that lacks the end of its log for new use: ends all sessions, skips `count`
+    /// tokens, and opens no session for `grace_period`. Returns that period, which is longer if a known
+    /// session has a longer lease and lock delay.
     ///
     /// The missing entries may have granted a lock to a session. If that session survived, its client
     /// would go on renewing and relying on a lock that this state can grant to others.
-    pub fn revoke_all(&mut self, count: u64) {
+    pub fn revoke_all(&mut self, count: u64, grace_period: Duration) -> Duration {
+        let sessions = self.state.options_of(..);
+        let known = sessions.filter_map(|(_, options)| Some(options.lease? + options.lock_delay));
+        let grace_period = known.fold(grace_period, Duration::max);
+
         self.state.revoke_all(count);
+        for command in grace::begin(grace_period) {
+            self.execute(command);
+        }
+        grace::time_left(&self.state)
     }
 
     fn execute(&mut self, command: Command) -> Applied {
@@ -225,6 +237,7 @@ impl StateMachine for LockStateMachine {
             }
             Query::Inspect(name) => LockServiceReply::Lock(self.state.inspect(&name)),
             Query::View => LockServiceReply::View(self.state.view()),
+            Query::GracePeriod => LockServiceReply::GracePeriod(grace::time_left(&self.state)),
         }
     }
 

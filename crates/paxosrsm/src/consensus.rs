@@ -189,7 +189,17 @@ pub enum Stop {
     Refused(founding::Refusal),
     /// It cannot decode a command of the committed entry with this index.
     Undecodable(Slot),
+    /// At this index its responses or its state differ from those on which a majority of the voters agree.
+    Diverged(Slot),
 }
+
+/// The error of a node that has [diverged](Stop::Diverged) from its group at this index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "at index {} this replica differs from a majority that agrees, so it has stopped and has kept its \
+     files: check that it runs the same program, and replace it", .0.0
+)]
+pub struct Diverged(pub Slot);
 
 /// The error of a node that cannot decode a command of the entry with this index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -94,8 +94,8 @@ pub struct Replica<C> {
     /// The group's Unix time at [`Time::ZERO`], while it has a time.
     group_epoch: Option<Duration>,
     disk: DiskHealth,
-    /// Whether the state lacks a committed command. The replica then ignores all inputs.
-    has_missed_command: bool,
+    /// Whether the state lacks a committed command, or has diverged. The replica then ignores all inputs.
+    has_wrong_state: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
     /// The leader in the latest [`Output::Leader`].
@@ -243,7 +243,7 @@ impl<C: Consensus> Replica<C> {
         };
 
         for output in fx.nest(map, |fx| call(&mut self.consensus, fx)) {
-            if !self.has_missed_command
+            if !self.has_wrong_state
                 && let Ok(output) = output.try_into()
             {
                 self.on_output(now, output, fx);
@@ -350,7 +350,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     fn stop(&mut self, reason: Stop, fx: &mut Effects<Self>) {
-        self.has_missed_command = matches!(reason, Stop::Undecodable(_));
+        self.has_wrong_state = matches!(reason, Stop::Undecodable(_) | Stop::Diverged(_));
         fx.output_immediately(Output::Stopped(reason));
     }
 }
@@ -406,7 +406,7 @@ impl<C: Consensus> Replica<C> {
             clock: GroupClock::default(),
             group_epoch: None,
             disk: DiskHealth::Fast,
-            has_missed_command: false,
+            has_wrong_state: false,
             was_leader: false,
             reported_leader: None,
             has_subscriber: false,
@@ -597,7 +597,7 @@ impl<C: Consensus> Core for Replica<C> {
     type Output = Output;
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
-        if self.has_missed_command {
+        if self.has_wrong_state {
             return;
         }
 
@@ -627,7 +627,7 @@ impl<C: Consensus> Core for Replica<C> {
     }
 
     fn deadline(&self) -> Option<Time> {
-        if self.has_missed_command {
+        if self.has_wrong_state {
             return None;
         }
 

@@ -29,7 +29,8 @@ use wal::{NodeStorage, directory::ClusterFile, snapshots::SnapshotStore};
 
 use crate::{
     consensus::{
-        Consensus, LeftBehind, Level, Membership, RequestError, Slot, Stop, UndecodableCommand,
+        Consensus, Diverged, LeftBehind, Level, Membership, RequestError, Slot, Stop,
+        UndecodableCommand,
     },
     core::{Application, Config, Replica, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
@@ -563,6 +564,7 @@ fn on_stop(stop: Stop, source: Source, book: &AddressBook, file: &ClusterFile) -
         }
         Stop::VotesLost => Err(io::Error::other(IdentityError::OlderCopy)),
         Stop::Undecodable(index) => Err(io::Error::other(UndecodableCommand(index))),
+        Stop::Diverged(index) => Err(io::Error::other(Diverged(index))),
         Stop::Refused(refusal) => Err(book.explain(refusal)),
     }
 }

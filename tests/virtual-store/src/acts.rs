@@ -182,8 +182,7 @@ impl World {
         let join = self.options.borrow().join.clone();
         let (listed, others): (Vec<_>, Vec<_>) =
             self.machines().into_iter().partition(|machine| join.contains(&machine.addr));
-        // The nodes of `--join` must found a second cluster if no other node reaches them.
-        let late = if !has_faults && !others.is_empty() && self.chance(600) {
+        let late = if !has_faults && self.chance(600) {
             listed
         } else {
             self.some_of(self.machines_of(Some(self.random_set())), 1, 2)
@@ -195,8 +194,13 @@ impl World {
         for machine in &late {
             self.start(machine);
         }
-        // Empty nodes that nobody calls found a cluster after 3.5 s.
+        // Empty nodes obey an `init` once they have listened for calls for 3.5 s.
         sleep(Duration::from_millis(4500)).await;
+        self.deliver_late_init().await;
+        // Only the calls of other nodes can show this `init` to be a mistake.
+        if !has_faults && !others.is_empty() {
+            self.init_by_mistake().await;
+        }
         self.wait_up_to(1500).await;
 
         tell(&format!("the operator mounts the volumes of {}", names(&late)));

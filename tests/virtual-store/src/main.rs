@@ -9,6 +9,7 @@ mod acts;
 mod checks;
 mod claims;
 mod faults;
+mod founding;
 mod gateway;
 mod operator;
 mod placement;

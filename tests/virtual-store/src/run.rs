@@ -153,6 +153,7 @@ async fn found_store(first: Act, mut rng: Rng) -> World {
     for machine in &machines {
         world.start(machine);
     }
+    world.found().await;
 
     let report = world.converge().await;
     let survives_zone = report.tolerance.is_some_and(|tolerance| tolerance.zones > 0);

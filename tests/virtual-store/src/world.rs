@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::{Admin, Config};
+use cluster::{Admin, Config, init::Order};
 use net::{Addr, Network};
 use protocol::{Gid, NodeId, Rng};
 use tokio::time::sleep;
@@ -39,6 +39,8 @@ pub struct World {
     pub lost_set: Cell<Option<Gid>>,
     /// Whether the operator has given a group up.
     pub has_lost_keys: Cell<bool>,
+    /// A request to found the store that was never delivered.
+    pub late_init: RefCell<Option<Order>>,
     machines: RefCell<Machines>,
     rng: RefCell<Rng>,
     last_machine: Cell<u16>,
@@ -57,6 +59,7 @@ impl World {
             episode: Cell::new(0),
             lost_set: Cell::new(None),
             has_lost_keys: Cell::new(false),
+            late_init: RefCell::default(),
             machines: RefCell::default(),
             rng: rng.into(),
             last_machine: Cell::new(0),

@@ -25,8 +25,9 @@ use protocol::Time;
 
 use super::{Applied, LockStateMachine, Response};
 use crate::{
-    LockRequestId, Locker, Reply,
+    Command, IN_GRACE_PERIOD, LockRequestId, Locker, Reply,
     message::{LockServiceReply, LogEntry, Query},
+    production::grace::{self, GraceTimer},
     table::{RETRY_INTERVAL, Timers},
 };
 
@@ -70,6 +71,7 @@ pub struct LockScheduler {
     polls: BTreeMap<Locker, LongPoll>,
     /// The sessions in `polls`, ordered by the deadlines of their long polls.
     poll_deadlines: BTreeSet<(Time, Locker)>,
+    grace: GraceTimer,
 }
 
 impl Scheduler<LockStateMachine> for LockScheduler {
@@ -87,6 +89,14 @@ impl Scheduler<LockStateMachine> for LockScheduler {
             // Clients retry until the first epoch has set the policy.
             Event::Command(request, LogEntry::Client(_)) if machine.epoch == 0 => {
                 out.push(Action::Reject(request));
+                return;
+            }
+            // Only a recovery begins a grace period, so an old state never lacks one.
+            Event::Command(request, LogEntry::Client(Command::Open { .. }))
+                if grace::is_running(&machine.state) =>
+            {
+                let reply = LockServiceReply::Outcome(Reply::Refused(IN_GRACE_PERIOD));
+                out.push(Action::Reply(request, reply.to_bytes()));
                 return;
             }
             Event::Applied(_, ref response) => self.on_applied(machine, response, out),
@@ -140,7 +150,8 @@ impl LockScheduler {
         match self.timers(machine.applied) {
             Some(_) if was_paused => self.start_epoch(),
             Some(timers) => {
-                let commands = timers.fire(&machine.state, now);
+                let mut commands = timers.fire(&machine.state, now);
+                commands.extend(self.grace.advance(&machine.state, now));
                 if !commands.is_empty() {
                     let entry = LogEntry::Timeouts { epoch: machine.epoch, commands };
                     out.push(Action::Notify(entry.to_bytes()));

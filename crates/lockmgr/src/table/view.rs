@@ -1,10 +1,13 @@
 //! Read-only access to a lock table.
 
+use std::ops::RangeBounds;
+
 use serde::{Deserialize, Serialize};
 
 use super::state::{Phase, TableState};
 use crate::{
-    Grant, LockMode, LockRequestId, Locker, Name, Policy, Refusal, Reply, Token, policy::Priority,
+    Grant, LockMode, LockRequestId, Locker, LockerOptions, Name, Policy, Refusal, Reply, Token,
+    policy::Priority,
 };
 
 /// The maximum number of locks in a view. Chosen so that a view fits in one frame.
@@ -129,6 +132,14 @@ impl TableState {
     #[must_use]
     pub fn youngest_holder(&self, name: &Name) -> Option<Priority> {
         self.locks.by_name.get(name)?.holders.keys().map(|locker| self.priority(*locker)).max()
+    }
+
+    /// Returns the options of the lockers in `range`.
+    pub(crate) fn options_of(
+        &self,
+        range: impl RangeBounds<Locker>,
+    ) -> impl Iterator<Item = (Locker, LockerOptions)> {
+        self.lockers.range(range).map(|(locker, state)| (*locker, state.options))
     }
 
     pub(crate) fn policy(&self) -> Policy {

@@ -44,6 +44,7 @@ fn golden_bytes_are_unchanged() {
         Query::AwaitOutcome(request_id(1, 2)),
         Query::Inspect("b".into()),
         Query::View,
+        Query::GracePeriod,
     ];
     let mut machine = LockStateMachine::default();
     let mut replies = entries.clone().map(|entry| machine.apply(entry).reply).to_vec();
@@ -65,6 +66,7 @@ fn golden_bytes_are_unchanged() {
         "await outcome" => Query::AwaitOutcome(_),
         "inspect" => Query::Inspect(_),
         "view" => Query::View,
+        "grace period" => Query::GracePeriod,
     );
     golden.add_messages(&queries, names);
     golden.section("Replies to the entries and queries");
@@ -76,6 +78,7 @@ fn golden_bytes_are_unchanged() {
         "policy" => LockServiceReply::Policy(_),
         "victims" => LockServiceReply::Victims(_),
         "last token" => LockServiceReply::LastToken(_),
+        "grace period reply" => LockServiceReply::GracePeriod(_),
     );
     golden.add_messages(&replies, names);
     golden.section("The resulting state");

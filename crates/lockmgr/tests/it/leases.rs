@@ -38,8 +38,12 @@ struct Harness {
 impl Harness {
     /// Starts a leader, on the log of the previous one if there is one.
     fn start(previous: Option<Self>) -> Self {
+        Self::start_from(LockStateMachine::default(), previous)
+    }
+
+    fn start_from(initial: LockStateMachine, previous: Option<Self>) -> Self {
         let me = NodeId(1);
-        let restored = Restored::initial(LockStateMachine::default());
+        let restored = Restored::initial(initial);
         let records = previous.map_or(Vec::new(), |node| node.driver.records);
         let saved = Lsn(records.len() as u64);
         let consensus =
@@ -228,6 +232,50 @@ fn restart_keeps_queue_and_reuses_no_token() {
     assert_eq!(node.holder(), (1, Some(Token(1))));
     node.submit(&LogEntry::Client(release(1, 2, "k")));
     assert_eq!(node.holder(), (2, Some(Token(2))));
+}
+
+#[test]
+fn recovered_service_opens_no_session_until_its_grace_period_ends() {
+    let seconds = Duration::from_secs;
+    let start = |previous| {
+        let mut recovered = LockStateMachine::default();
+        recovered.revoke_all(0, seconds(35));
+        let mut node = Harness::start_from(recovered, previous);
+        node.log_proposal();
+        node
+    };
+    let run = |node: &mut Harness, count| {
+        for _ in 0..count {
+            for entry in node.advance(seconds(1)) {
+                node.submit(&entry);
+            }
+        }
+    };
+    let refused = Some(LockServiceReply::Outcome(Reply::Refused(lockmgr::IN_GRACE_PERIOD)));
+
+    let mut node = start(None);
+    assert_eq!(node.submit(&OPEN), refused);
+    run(&mut node, 25);
+    let left = node.call(Request::query(Query::GracePeriod.to_bytes()));
+    assert_eq!(left, Some(LockServiceReply::GracePeriod(seconds(15))));
+
+    // A new leader repeats only the step that had begun.
+    let mut node = start(Some(node));
+    run(&mut node, 14);
+    assert_eq!(node.submit(&OPEN), refused);
+    run(&mut node, 5);
+    assert_eq!(node.submit(&OPEN), Some(LockServiceReply::Outcome(Reply::Opened(SESSION))));
+}
+
+#[test]
+fn grace_period_covers_each_known_session_and_is_bounded() {
+    let mut machine = LockStateMachine::default();
+    let options = LockerOptions { lock_delay: LEASE, ..LockerOptions::session(LEASE) };
+    machine.apply(LogEntry::Client(Command::Open { options, nonce: 0 }));
+
+    assert_eq!(machine.revoke_all(0, TICK), 2 * LEASE);
+    assert_eq!(machine.revoke_all(0, Duration::MAX), 2 * MAX_DURATION);
+    assert_eq!(machine.revoke_all(0, Duration::ZERO), Duration::ZERO);
 }
 
 #[test]

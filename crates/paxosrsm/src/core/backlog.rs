@@ -172,7 +172,7 @@ impl<C: Consensus> Replica<C> {
 
     /// Evaluates queries and applies commands, until none is left or the slice is used up.
     pub(super) fn run_backlog(&mut self, now: Time, fx: &mut Effects<Self>) {
-        while !self.has_missed_command {
+        while !self.has_wrong_state {
             let Backlog { paused_until, bytes, .. } = self.backlog;
             let may_apply = paused_until.is_none() || bytes > MAX_BACKLOG_BYTES;
             if let Some(read) = self.take_ready_read() {

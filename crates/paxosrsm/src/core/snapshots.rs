@@ -225,7 +225,7 @@ impl<C: Consensus> Replica<C> {
         if self.snapshots.writing.is_some()
             || self.snapshots.paused_until.is_some()
             || self.downloader.is_restoring()
-            || self.has_missed_command
+            || self.has_wrong_state
             || self.applied < self.snapshots.durable
         {
             return;

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use net::{Addr, Freshness, Identity, Network, fetch_info, handshake::INFO_SERVICE};
 use paxos::{
     Membership,
@@ -103,17 +103,24 @@ pub enum SurvivorError {
         /// Why the connection was denied.
         reason: String,
     },
-    /// The name server gives no answer for a member's name, so that member cannot be asked.
+    /// A member cannot be asked whether it runs.
     #[error(
-        "a member may be up at {addr}, but {reason}: repair the name server, or put that name into \
-         /etc/hosts"
+        "{0}: repair the name server or, if such a machine is gone for good, name it with \
+         `Builder::gone`"
     )]
-    NameServer {
-        /// The member's address.
-        addr: Addr,
-        /// Why the lookup has failed.
-        reason: String,
-    },
+    Unresolved(#[from] UnresolvedNames),
+}
+
+/// The addresses whose names do not resolve, each with the cause.
+#[derive(Debug, thiserror::Error)]
+pub struct UnresolvedNames(pub BTreeMap<Addr, String>);
+
+impl fmt::Display for UnresolvedNames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> =
+            self.0.iter().map(|(addr, cause)| format!("{addr} ({cause})")).collect();
+        write!(f, "a node may be up at a name that does not resolve, {}", names.join(", "))
+    }
 }
 
 impl<M: StateMachine> Survivor<M> {
@@ -275,11 +282,11 @@ impl<M: StateMachine> Survivor<M> {
 /// Asks at each address whether one of the [other members](Survivor::others) of `cluster` runs there.
 ///
 /// This catches a mistake, and proves nothing: a member that is cut off is silent too. Each member gets
-/// `time_limit` to answer.
+/// `time_limit` to answer. Call [`check_names`] first.
 ///
 /// # Errors
 ///
-/// [`MemberIsUp`](SurvivorError::MemberIsUp), [`Denied`](SurvivorError::Denied), or as [`check_name`].
+/// [`MemberIsUp`](SurvivorError::MemberIsUp) or [`Denied`](SurvivorError::Denied).
 pub async fn check_others_are_down(
     network: &dyn Network,
     cluster: Option<ClusterId>,
@@ -288,7 +295,6 @@ pub async fn check_others_are_down(
 ) -> Result<(), SurvivorError> {
     let hello = Identity::client().hello(INFO_SERVICE);
     let check_is_down = async |node, addr: Addr| {
-        check_name(network, &addr).await?;
         let reply = fetch_info(network, &addr, &hello, time_limit).await;
         match reply {
             Ok(info) if info.node == node && info.cluster == cluster => {
@@ -305,17 +311,26 @@ pub async fn check_others_are_down(
     Ok(())
 }
 
-/// Checks that the name server answers for `addr`, if only that the name no longer exists. Otherwise a
-/// running member would seem to be gone.
+/// Checks that the name in each of `addrs` resolves now, unless the operator has said that it is `gone`.
+///
+/// A running member would otherwise seem to be down. Even *unknown host* is no evidence, because some
+/// systems report a failed name server in that way.
 ///
 /// # Errors
 ///
-/// [`NameServer`](SurvivorError::NameServer).
-pub async fn check_name(network: &dyn Network, addr: &Addr) -> Result<(), SurvivorError> {
-    match network.resolve(addr, Freshness::RequireFresh).await {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(SurvivorError::NameServer { addr: addr.clone(), reason: error.to_string() })
-        }
-        _ => Ok(()),
-    }
+/// With all names that do not resolve.
+pub async fn check_names(
+    network: &dyn Network,
+    addrs: impl IntoIterator<Item = Addr>,
+    gone: &[Addr],
+) -> Result<(), UnresolvedNames> {
+    let look_up = async |addr: Addr| {
+        let error = network.resolve(&addr, Freshness::RequireFresh).await.err()?;
+        Some((addr, error.to_string()))
+    };
+
+    let lookups: Vec<_> =
+        addrs.into_iter().filter(|addr| !gone.contains(addr)).map(look_up).collect();
+    let failed: BTreeMap<_, _> = join_all(lookups).await.into_iter().flatten().collect();
+    if failed.is_empty() { Ok(()) } else { Err(UnresolvedNames(failed)) }
 }

@@ -20,7 +20,7 @@ use crate::{
     memory::MemoryLimit,
     production::space_monitor::MayOverfill,
     sessions::Sessions,
-    survivor::{Survivor, SurvivorError, check_others_are_down},
+    survivor::{Survivor, SurvivorError, check_names, check_others_are_down},
 };
 
 /// The longest wait for a directory that is locked, and the time between two attempts.
@@ -37,6 +37,7 @@ pub struct Builder<E = MultiPaxos> {
     new_engine: NewEngine<E>,
     is_joining: bool,
     is_founding_alone: bool,
+    gone: Vec<Addr>,
     dir: Option<PathBuf>,
     storages: Vec<NodeStorage>,
     options: Options,
@@ -78,10 +79,18 @@ impl Builder {
             new_engine,
             is_joining: false,
             is_founding_alone: false,
+            gone: Vec::new(),
             dir: None,
             storages: Vec::new(),
             options,
         }
+    }
+
+    /// Tells [`recover`](Self::recover) that the machine at `addr` is gone for good, so its name need not
+    /// resolve.
+    pub fn gone(mut self, addr: impl Into<Addr>) -> Self {
+        self.gone.push(addr.into());
+        self
     }
 
     /// Reads the directory of this stopped node, after its group has lost its majority for good.
@@ -96,7 +105,8 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// If another member answers, or if the directory is in use, damaged or not that of a member.
+    /// If another member answers, or has a name that does not resolve and is not [`gone`](Self::gone). If the
+    /// directory is in use, damaged or not that of a member.
     /// A member that is paused or cut off does not answer, so success does not prove that the others are down.
     pub async fn recover<S: Service>(
         self,
@@ -109,6 +119,7 @@ impl Builder {
             return Err(OpenError::Config(text).into());
         }
 
+        let gone = self.gone.clone();
         let (Options { config, members, network, .. }, mut groups) = self.finish().await?;
         let (_, storage) = groups.remove(0);
         let cluster = storage.cluster.id();
@@ -117,7 +128,9 @@ impl Builder {
         // The directory knows no member that was added after this node had stopped.
         let known = survivor.others().map(|(node, addr)| (node, addr.into()));
         let given = members.0.into_iter().filter(|(node, _)| *node != config.me);
-        let others = known.chain(given).collect();
+        let others: BTreeSet<(NodeId, Addr)> = known.chain(given).collect();
+        let addrs: Vec<_> = others.iter().map(|(_, addr)| addr.clone()).collect();
+        check_names(&*network, addrs, &gone).await?;
         check_others_are_down(&*network, cluster, &others, FIRST_CALL_TIMEOUT).await?;
         Ok(survivor)
     }
@@ -241,11 +254,12 @@ impl<E> Builder<E> {
         self,
         new_engine: impl Fn(NodeId, &[NodeId]) -> F + Send + 'static,
     ) -> Builder<F> {
-        let Self { is_joining, is_founding_alone, dir, storages, options, .. } = self;
+        let Self { is_joining, is_founding_alone, gone, dir, storages, options, .. } = self;
         Builder {
             new_engine: Box::new(new_engine),
             is_joining,
             is_founding_alone,
+            gone,
             dir,
             storages,
             options,

@@ -216,3 +216,59 @@ async fn random_state_is_reported_at_the_next_checksum() {
     let (index, reported) = reported_index(Draw::State, 1100).await;
     assert!((index..1024).contains(&reported), "{reported}");
 }
+
+/// Responds with a number that belongs to the program, and so is not in its snapshots.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Program<const NUMBER: u8>;
+
+impl<const NUMBER: u8> Service for Program<NUMBER> {
+    type Command = ();
+    type Response = u8;
+    type Query = ();
+    type QueryResult = ();
+
+    fn apply(&mut self, (): ()) -> u8 {
+        NUMBER
+    }
+
+    fn query(&self, (): ()) {}
+}
+
+#[virtual_time::test]
+async fn replica_that_differs_from_an_agreeing_majority_stops_and_keeps_its_files() {
+    let mut group = Group::new();
+    let _majority = [group.start::<Program<1>>(1).await, group.start(2).await];
+    let mut odd = group.start::<Program<2>>(3).await;
+    let client = group.client::<Program<1>>();
+    client.submit(()).await.unwrap();
+
+    assert_names(
+        timeout(SETTLE_TIME, odd.wait()).await.expect("it stops"),
+        "differs from a majority",
+    );
+    assert_eq!(client.submit(()).await, Ok(1));
+    drop(odd);
+
+    // With the right program, its log yields the right state.
+    let mut repaired = group.start::<Program<1>>(3).await;
+    assert!(timeout(5 * SETTLE_TIME, repaired.wait()).await.is_err());
+    let statuses = statuses(&client).await;
+    assert_eq!(statuses.len(), 3);
+    assert!(statuses.iter().all(|status| status.differences.is_empty()));
+}
+
+#[virtual_time::test]
+async fn two_replicas_that_differ_both_go_on() {
+    let mut group = Group::new();
+    let mut first = group.start::<Program<1>>(1).await;
+    let mut second = group.start::<Program<2>>(2).await;
+    let third = group.start::<Program<1>>(3).await;
+    let client = group.client::<Program<1>>();
+    client.query(()).await.unwrap();
+    third.shutdown().await.unwrap();
+
+    client.submit(()).await.unwrap();
+    assert!(timeout(SETTLE_TIME, first.wait()).await.is_err());
+    assert!(timeout(SETTLE_TIME, second.wait()).await.is_err());
+    assert!(!leader(&client).await.differences.is_empty());
+}

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{
     StreamExt,
-    future::{join, join_all, try_join_all},
+    future::{join, join_all},
     stream::FuturesUnordered,
 };
 use net::{Addr, CallError, Identity, Network, deadline_after, limits::FIRST_CALL_TIMEOUT};
-use paxosrsm::survivor::{SurvivorError, check_name};
+use paxosrsm::survivor::{UnresolvedNames, check_names};
 use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -32,20 +32,21 @@ const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// This needs no leader, so it serves to recover a cluster from the copy `known` of a stopped node.
 /// `others` are the addresses of nodes that this copy may lack. Each node gets `timeout` to answer.
+/// The names in `gone` need not resolve.
 pub(crate) async fn survey(
     network: &Arc<dyn Network>,
     mut known: Registry,
     others: &[Addr],
+    gone: &[Addr],
     timeout: Duration,
-) -> Result<Overview, SurvivorError> {
-    let ask = async |addr: Addr| {
-        check_name(&**network, &addr).await?;
-        Ok::<_, SurvivorError>(describe(network, addr.as_str(), None, timeout).await.ok())
-    };
+) -> Result<Overview, UnresolvedNames> {
     loop {
         let listed = known.nodes.values().map(|entry| Addr::from(entry.address.as_str()));
-        let addrs = listed.chain(others.iter().cloned());
-        let nodes = try_join_all(addrs.map(ask)).await?.into_iter().flatten();
+        let addrs: Vec<_> = listed.chain(others.iter().cloned()).collect();
+        check_names(&**network, addrs.clone(), gone).await?;
+
+        let answers = addrs.iter().map(|addr| describe(network, addr.as_str(), None, timeout));
+        let nodes = join_all(answers).await.into_iter().flatten();
         let copies = nodes.filter_map(|node| node.member).map(|(_, copy)| copy);
         let newer =
             copies.filter(|copy| copy.cluster == known.cluster && copy.version > known.version);

@@ -30,8 +30,8 @@ pub struct Config {
     /// The address at which others reach the node. By default that is `listen` or, if `listen` is
     /// `0.0.0.0` or `[::]`, the address in `join` at which the node finds itself.
     pub advertise: Option<Addr>,
-    /// Nodes of the cluster to join, or all nodes that found one together. If there are none, a new
-    /// node founds a cluster alone.
+    /// Nodes of the cluster to join, or all nodes that found one together at [`init::run`](crate::init::run).
+    /// If there are no others, a new node founds a cluster alone.
     pub join: Vec<Addr>,
     /// The id of the node's cluster, once that has been founded. With it, the node neither founds a
     /// cluster nor joins another one, even if it has lost its disk. Default: none.

@@ -183,7 +183,11 @@ async fn ask_until(
             }
             Ok(Description { join, .. }) => {
                 let join: Vec<_> = join.into_iter().collect();
-                format!("it is new, and waits for the nodes of --join {}", join.join(","))
+                format!(
+                    "it is new, unless its volume is missing, and waits for the nodes of --join {} \
+                     or, in a new cluster, for `synod init`",
+                    join.join(",")
+                )
             }
             Err(Failure::Denied(cause)) => return Err(format!("{addr} ({cause})")),
             Err(cause) => cause.to_string(),

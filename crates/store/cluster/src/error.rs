@@ -2,8 +2,11 @@
 
 use std::io;
 
-use paxosrsm::{consensus::UndecodableCommand, survivor::SurvivorError};
-use protocol::{ClusterVersion, NodeId};
+use paxosrsm::{
+    consensus::UndecodableCommand,
+    survivor::{SurvivorError, UnresolvedNames},
+};
+use protocol::{ClusterId, ClusterVersion, NodeId};
 use wal::OpenError;
 
 use crate::planner::{RemovalRefusal, name_nodes};
@@ -116,6 +119,46 @@ pub enum AdminError {
     NotUpgraded(Vec<NodeId>),
 }
 
+/// The reason why [`init::run`](crate::init::run) has not confirmed a new cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum InitError {
+    /// No address leads to a node. The text has the cause for each address.
+    #[error("nothing was founded: cannot reach a node at {0}: start the nodes first")]
+    Unreachable(String),
+    /// A node does not accept the certificate.
+    #[error("nothing was founded: {address} refuses: {reason}")]
+    Denied {
+        /// The node's address.
+        address: String,
+        /// The reason for the refusal.
+        reason: String,
+    },
+    /// A node belongs to a cluster.
+    #[error(
+        "nothing was founded: {address} belongs to cluster {cluster} already, and empty nodes join \
+         that by themselves"
+    )]
+    Exists {
+        /// The node's address.
+        address: String,
+        /// The id of its cluster.
+        cluster: ClusterId,
+    },
+    /// The node at this address was started for another cluster than the founder.
+    #[error(
+        "nothing was founded: {0} has another --join or --replicas: give all first nodes the same"
+    )]
+    OtherSettings(String),
+    /// A node does not answer, has the id of a cluster, or is called by one. The text says which.
+    #[error("nothing was founded: the new nodes wait for {0}")]
+    NotReady(String),
+    /// The founder may have got the request.
+    #[error(
+        "outcome unknown: the first node of --join has not confirmed a cluster: repeat the command"
+    )]
+    OutcomeUnknown,
+}
+
 /// The reason why a [recovery](crate::recovery) has failed. Only [`Unfinished`](Self::Unfinished) has
 /// changed the node's state.
 #[derive(Debug, thiserror::Error)]
@@ -137,7 +180,7 @@ pub enum RecoveryError {
         id = .0.0
     )]
     MemberIsUp(NodeId),
-    /// The shardmaster or the name server does not answer, or a node does not accept the certificate.
+    /// The shardmaster does not answer, a name does not resolve, or a node does not accept the certificate.
     #[error("nothing was changed: {0}")]
     Unreachable(String),
     /// The cluster cannot go on from this node now, for this reason.
@@ -161,10 +204,15 @@ impl From<SurvivorError> for RecoveryError {
         match error {
             SurvivorError::Open(error) => Self::Open(error.into()),
             SurvivorError::MemberIsUp(node) => Self::MemberIsUp(node),
-            SurvivorError::Denied { .. } | SurvivorError::NameServer { .. } => {
-                Self::Unreachable(error.to_string())
-            }
+            SurvivorError::Denied { .. } => Self::Unreachable(error.to_string()),
+            SurvivorError::Unresolved(names) => names.into(),
             error => Self::refused(error),
         }
+    }
+}
+
+impl From<UnresolvedNames> for RecoveryError {
+    fn from(names: UnresolvedNames) -> Self {
+        Self::Unreachable(crate::recovery::explain_unresolved(&names))
     }
 }

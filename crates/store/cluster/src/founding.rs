@@ -1,13 +1,12 @@
 //! What a node with an empty directory does, once it has asked the addresses of `--join`.
 //!
-//! An empty node cannot tell a new cluster from one whose other nodes are down. So it founds a
-//! cluster only if every address answers, and each of these nodes is empty and has the same list. Of
-//! those nodes, the one at the first address does. The others then register with it like any later node.
+//! Empty nodes cannot tell a new cluster from one whose volumes are not mounted. So they wait until the
+//! operator runs [`init`](crate::init), which names the processes that it has seen. An `init` that arrives
+//! after one of them has restarted founds nothing. Only a lone node founds a cluster unasked.
 //!
-//! All nodes of the list may be empty by mistake, as when their volumes are not mounted yet. The other
-//! nodes of their cluster then keep calling them, and nothing is founded as long as one does. That guard
-//! fails if they are down or cut off too. So the operator can give a node its cluster's id, with which it
-//! never takes part in a founding.
+//! The operator can be wrong too. So a cluster is founded only if every address answers, each of these
+//! nodes is empty and has the same list, none has the id of a cluster, and no node of a cluster calls them.
+//! The node at the first address founds it. The others then register with it like any later node.
 //!
 //! Each group is founded by one node of its set. That node must not do so again after its machine was put
 //! back from an image of its days as a spare.
@@ -45,6 +44,18 @@ pub struct Description {
 /// The answer from each address of `--join`, or the reason why there was none.
 pub type Answers<E = String> = BTreeMap<String, Result<Description, E>>;
 
+/// Processes of nodes, each named by its [`instance`](Description::instance).
+pub type Processes = BTreeSet<u64>;
+
+/// Returns the processes that have answered. A node may be listed under two names.
+#[must_use]
+pub fn processes<E>(answers: &Answers<E>) -> Processes {
+    answers.values().flatten().map(|node| node.instance).collect()
+}
+
+/// What an empty node waits for if nothing else is missing.
+pub(crate) const INIT_IS_MISSING: &str = "`synod init`, which founds a new, empty cluster";
+
 /// What an empty node does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
@@ -65,9 +76,9 @@ pub enum Decision {
     OtherSettings(String),
 }
 
-/// Decides for the empty node `me`.
+/// Decides for the empty node `me`. `init` has the processes that a request of the operator names.
 #[must_use]
-pub fn decide(me: &Description, answers: &Answers) -> Decision {
+pub fn decide(me: &Description, answers: &Answers, init: Option<&Processes>) -> Decision {
     let nodes: Vec<(&String, &Description)> =
         answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?))).collect();
     if let Some(cluster) = me.cluster {
@@ -111,19 +122,17 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
     }
 
     // The node at the first address founds the cluster.
+    let founders = processes(answers);
     match nodes.first() {
         Some((addr, _)) if !is_listed => Decision::Wait(format!(
             "{addr} (it is empty too; to found a cluster, give each node the same --join, which \
              includes its own address)"
         )),
-        Some((addr, first)) if first.instance != me.instance => {
-            Decision::Wait(format!("{addr} (it is empty too, and has not founded a cluster yet)"))
+        _ if founders.len() <= 1 => Decision::Found(1),
+        Some((_, first)) if first.instance == me.instance && init == Some(&founders) => {
+            Decision::Found(founders.len())
         }
-        _ => {
-            // A node may be listed under two names.
-            let founders: BTreeSet<_> = nodes.iter().map(|(_, node)| node.instance).collect();
-            Decision::Found(founders.len().max(1))
-        }
+        _ => Decision::Wait(INIT_IS_MISSING.to_owned()),
     }
 }
 

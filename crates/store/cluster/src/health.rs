@@ -88,6 +88,18 @@ pub struct Report {
     pub tolerance: Option<Tolerance>,
     /// The versions of a cluster. `None` for a single layer.
     pub versions: Option<Versions>,
+    /// For how long a recovered cluster still grants no lock.
+    pub lock_grace_period: Option<Duration>,
+}
+
+/// Describes a time without locks, rounded up, as in `40 s` or `119 min`.
+#[must_use]
+pub(crate) fn describe_grace_period(time: Duration) -> String {
+    let seconds = time.as_millis().div_ceil(1000);
+    match seconds.div_ceil(60) {
+        0..=2 => format!("{seconds} s"),
+        minutes => format!("{minutes} min"),
+    }
 }
 
 /// How far the upgrade of a cluster has come.
@@ -115,6 +127,7 @@ impl Report {
             idle: Vec::new(),
             tolerance: None,
             versions: None,
+            lock_grace_period: None,
         }
     }
 

@@ -90,7 +90,7 @@ pub async fn cluster(
         ask_replicas(&group, group.servers(), limits).await
     };
     let up: Vec<_> = registry.nodes.keys().copied().filter(|node| view.is_up(*node)).collect();
-    let (sharded, (registry_group, _), (locks, _), remarks, _) = tokio::join!(
+    let (sharded, (registry_group, _), (locks, lock_reply), remarks, _) = tokio::join!(
         inspect_sharded(&store, limits),
         inspect(GroupId::Registry, Bytes::new()),
         inspect(GroupId::Locks, lock_query()),
@@ -115,7 +115,12 @@ pub async fn cluster(
     groups.insert(GroupId::Registry, registry_group);
     groups.insert(GroupId::Locks, locks);
 
-    let (unreached, oldest, ()) = tokio::join!(
+    let grace_period = async {
+        lock_reply.as_ref()?;
+        ask_grace_period(connections.group(registry, GroupId::Locks), time_limit).await
+    };
+    let (lock_grace_period, unreached, oldest, ()) = tokio::join!(
+        grace_period,
         connections.unreached(&view),
         connections.oldest_prepared(&view),
         test_links(connections, registry, &mut groups),
@@ -129,10 +134,24 @@ pub async fn cluster(
         store_level,
         unreached,
         stuck_transactions,
+        lock_grace_period,
     };
     let mut report = inspection.judge();
     report.findings.extend(remarks.concat());
     report
+}
+
+/// Returns for how long a recovered lock service still grants no lock.
+async fn ask_grace_period(
+    locks: paxosrsm::client::Connections<()>,
+    time_limit: Duration,
+) -> Option<Duration> {
+    let query = lockmgr::internals::Query::GracePeriod.to_bytes();
+    let reply = RetryingClient::new(locks, 0).query(query, time_limit).await.ok()?;
+    match Codec::decode(&reply)? {
+        lockmgr::internals::LockServiceReply::GracePeriod(left) if !left.is_zero() => Some(left),
+        _ => None,
+    }
 }
 
 /// Asks the nodes of each set that have replied which of each other they reach, and notes that in the

@@ -28,9 +28,9 @@
 //!
 //! # Guarantees
 //!
-//! - **One cluster.** Nodes with the same [`Config::join`] found a cluster only while all of them are
-//!   up and empty, and no node of an existing cluster calls them. A node that has [`Config::cluster`]
-//!   never founds one.
+//! - **One cluster.** Nodes with the same [`Config::join`] found a cluster only at [`init::run`], while all
+//!   of them are up and empty, and no node of an existing cluster calls them. A lone node founds one
+//!   unasked. A node that has [`Config::cluster`] never does.
 //! - **Repair.** A spare replaces a node that does not work, and a node that returns with an empty disk
 //!   is rebuilt. Nothing is removed from a group that has no majority.
 //! - **No id is issued twice,** for a node or for a group.
@@ -64,6 +64,7 @@ mod discovery;
 mod error;
 pub mod founding;
 pub mod health;
+pub mod init;
 pub mod inspect;
 pub mod message;
 mod node;
@@ -85,7 +86,7 @@ pub use datastore::{
     Change, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version, Write,
 };
 pub use discovery::{Location, discover};
-pub use error::{AdminError, NodeError, RecoveryError};
+pub use error::{AdminError, InitError, NodeError, RecoveryError};
 pub use lockmgr;
 pub use message::SERVICE;
 pub use net;

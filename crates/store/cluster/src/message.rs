@@ -17,7 +17,7 @@ use protocol::{ClusterVersion, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    founding::{Answers, Description},
+    founding::{Answers, Description, Processes},
     overview::Overview,
     planner::RemovalRefusal,
     registry::{GroupId, NodeEntry, Registry},
@@ -26,6 +26,8 @@ use crate::{
 
 /// The name of the service in the handshake. It tells a node of a cluster from a server of one layer.
 pub const SERVICE: &str = "node";
+/// The service through which the operator reaches an empty node, whose [`SERVICE`] admits only nodes.
+pub(crate) const INIT_SERVICE: &str = "init";
 /// The id that an empty node gives in a handshake.
 pub(crate) const NO_ID: NodeId = NodeId(0);
 /// The time limit of a call that a node answers from its memory.
@@ -38,7 +40,7 @@ pub(crate) const RESTORE_LEASE: Duration = Duration::from_secs(30);
 /// A request to a node. Programs use [`Admin`](crate::Admin) instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Asks who the node is. This is the only request that an empty node serves. A node that searches
+    /// Asks who the node is. A node that searches
     /// for others gives its own address, so that it is found in turn, and no second cluster is founded.
     Describe(Option<String>),
     /// Asks the node to enter an empty one into the registry.
@@ -66,6 +68,8 @@ pub enum Request {
     Padded(Bytes),
     /// Asks the node to turn this version on in the whole cluster. It is noted once the node itself uses it.
     Finalize(ClusterVersion),
+    /// Asks an empty node to found a cluster, if exactly these processes answer at its `--join`.
+    Init(Processes),
 }
 
 impl Request {
@@ -81,7 +85,8 @@ impl Request {
             Self::Remove(_)
             | Self::CancelRemoval(_)
             | Self::Restoring { .. }
-            | Self::Finalize(_) => Role::Admin,
+            | Self::Finalize(_)
+            | Self::Init(_) => Role::Admin,
             Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) | Self::Padded(_) => {
                 Role::Node
             }
@@ -96,7 +101,7 @@ pub enum Reply {
     Description(Description),
     /// A registry that lists the new node.
     Registered(Registry),
-    /// The node will never be registered here, for this reason.
+    /// The node will never be registered here, or founds no cluster, for this reason.
     NotAdmitted(String),
     /// The answer to a poll.
     Polled {
@@ -127,6 +132,15 @@ pub(crate) fn connect(
     identity: Identity,
     addrs: BTreeMap<NodeId, Addr>,
 ) -> Peers<Request, Reply> {
+    connect_service(network, SERVICE, identity, addrs)
+}
+
+fn connect_service(
+    network: &Arc<dyn Network>,
+    service: &str,
+    identity: Identity,
+    addrs: BTreeMap<NodeId, Addr>,
+) -> Peers<Request, Reply> {
     let call_timeout = |request: &Request| match request {
         Request::Register(_)
         | Request::Remove(_)
@@ -138,7 +152,7 @@ pub(crate) fn connect(
         _ => CALL_TIMEOUT,
     };
 
-    let service = SERVICE.to_owned();
+    let service = service.to_owned();
     let limits = ConnectionLimits::CLIENT;
     let seed = net::random_nonce();
     Peers::new(
@@ -154,7 +168,7 @@ pub(crate) enum Failure {
     #[error("{0}")]
     Denied(String),
     /// The node is empty, and the caller may not ask it.
-    #[error("it is new, and waits for other nodes: see its log")]
+    #[error("its data directory is empty: see its log for what it waits for")]
     Empty,
     #[error("{0}")]
     Other(String),
@@ -182,7 +196,20 @@ pub(crate) async fn ask(
     request: Request,
     time_limit: Duration,
 ) -> Result<Reply, Failure> {
-    let peers = connect(network, identity, BTreeMap::new()).with_min_timeout(time_limit);
+    ask_service(network, addr, SERVICE, identity, request, time_limit).await
+}
+
+/// Like [`ask`], for `service`.
+pub(crate) async fn ask_service(
+    network: &Arc<dyn Network>,
+    addr: &str,
+    service: &str,
+    identity: Identity,
+    request: Request,
+    time_limit: Duration,
+) -> Result<Reply, Failure> {
+    let peers =
+        connect_service(network, service, identity, BTreeMap::new()).with_min_timeout(time_limit);
     let node = peers.connect_to_any(&addr.into(), time_limit).await?;
     match peers.call(node, request).await {
         Ok(Reply::Unavailable(reason)) => Err(Failure::Other(reason)),

@@ -27,6 +27,7 @@ use crate::{
     router::Router,
     storage::{DataDir, NodeFile},
 };
+pub(crate) use entry::FOUNDING_DELAY;
 use host::Host;
 use replicas::Replicas;
 

@@ -20,6 +20,7 @@
 //! If those return, they stop with [`NodeError::Displaced`], and [`read_keys`] returns what they have.
 
 mod history;
+mod later_nodes;
 mod shards;
 
 use std::{
@@ -31,13 +32,15 @@ use std::{
 
 use bytes::Bytes;
 use datastore::{Entry, Store};
-use lockmgr::LockStateMachine;
+use lockmgr::{LockStateMachine, limits::MAX_GRACE_PERIOD};
 use net::{Addr, Identity, Network};
 use paxos::Membership;
 use paxosrsm::{
     StateMachine,
     sessions::Sessions,
-    survivor::{Progress, Survivor, SurvivorError, check_others_are_down},
+    survivor::{
+        Progress, Survivor, SurvivorError, UnresolvedNames, check_names, check_others_are_down,
+    },
 };
 use protocol::{ClusterId, Gid, NodeId};
 use shardmaster::ShardMaster;
@@ -62,6 +65,20 @@ pub struct StoppedNode {
     set: Gid,
     group: Survivor<Store>,
     services: Option<Services>,
+    assurances: Assurances,
+}
+
+/// What only the operator can know. By default, a recovery assumes the worst.
+#[derive(Clone, Debug, Default)]
+pub struct Assurances {
+    /// The addresses of machines that are gone for good. The name of any other node must resolve.
+    pub gone: Vec<Addr>,
+    /// The longest lease plus lock delay that any client uses. No lock is granted for that long.
+    /// Default: [the longest possible](MAX_GRACE_PERIOD).
+    pub longest_lease: Option<Duration>,
+    /// Whether no node has joined since this one stopped. Otherwise another node must answer, or the
+    /// recovery must run where it can listen at this node's address.
+    pub has_no_later_nodes: bool,
 }
 
 /// The replicas that only the first set has.
@@ -99,7 +116,13 @@ impl StoppedNode {
         let set = files.set()?;
         let group = files.read(GroupId::Shards(set), Store::new(set))?;
         let services = if set == FIRST_SET { Some(files.read_services()?) } else { None };
-        Ok(Self { files, set, group, services })
+        Ok(Self { files, set, group, services, assurances: Assurances::default() })
+    }
+
+    /// Lets the recovery rely on what the operator knows.
+    #[must_use]
+    pub fn with_assurances(self, assurances: Assurances) -> Self {
+        Self { assurances, ..self }
     }
 
     /// Returns the node's id.
@@ -127,7 +150,8 @@ impl StoppedNode {
     ///
     /// # Errors
     ///
-    /// If another node of the set runs, a needed group does not answer, or the node is too far behind.
+    /// If another node of the set runs, the name of a node does not resolve, a needed group does not
+    /// answer, or the node is too far behind.
     pub async fn prepare(
         mut self,
         network: &Arc<dyn Network>,
@@ -135,10 +159,22 @@ impl StoppedNode {
         timeout: Duration,
     ) -> Result<Recovery, RecoveryError> {
         let cluster = self.cluster();
+        let known = self.files.file.registry.clone();
+        // The names are checked together, so that one error lists all that the operator must look at.
+        self.assurances.gone.push(self.files.file.address.as_str().into());
+        let members = self.files.others.iter().map(|(_, addr)| addr.clone());
+        let listed = known.nodes.values().map(|entry| Addr::from(entry.address.as_str()));
+        let names: Vec<_> = members.chain(listed).chain(addrs.iter().cloned()).collect();
+        check_names(&**network, names, &self.assurances.gone).await?;
         check_others_are_down(&**network, Some(cluster), &self.files.others, timeout).await?;
 
-        let known = self.files.file.registry.clone();
         let mut view = self.survey(network, known, addrs, timeout).await?;
+        if self.set == FIRST_SET && !view.registry.nodes.keys().any(|node| view.is_up(*node)) {
+            let callers = self.listen_for_later_nodes(network).await?;
+            if !callers.is_empty() {
+                view = self.survey(network, view.registry, &callers, timeout).await?;
+            }
+        }
         if let Some(services) = &mut self.services {
             // The copies of the nodes are committed, so they win over a log with the same version.
             let logged = services.registry.machine_mut().service().clone();
@@ -150,7 +186,11 @@ impl StoppedNode {
         let group = &mut self.group;
         let file = &mut self.files.file;
         let remarks = match &mut self.services {
-            Some(services) => services.prepare(group, file, view, network, timeout).await?,
+            Some(services) => {
+                let mut remarks = services.prepare(group, file, view, network, timeout).await?;
+                remarks.push(services.revoke_locks(self.assurances.longest_lease));
+                remarks
+            }
             None => {
                 let first_set: Vec<_> = addrs_of(&view.registry, FIRST_SET).into_values().collect();
                 let addrs = if addrs.is_empty() { &first_set } else { addrs };
@@ -158,6 +198,24 @@ impl StoppedNode {
             }
         };
         Ok(Recovery { node: self, remarks })
+    }
+
+    /// Returns the addresses of the nodes that call this one.
+    async fn listen_for_later_nodes(
+        &self,
+        network: &Arc<dyn Network>,
+    ) -> Result<Vec<Addr>, RecoveryError> {
+        if self.assurances.has_no_later_nodes {
+            return Ok(Vec::new());
+        }
+        later_nodes::listen(network, &self.files.file).await.map_err(|error| {
+            RecoveryError::Unreachable(format!(
+                "nodes that have joined since this one stopped would be forgotten with their keys, and \
+                 their calls cannot be heard at {} ({error}): run this on that machine, name a \
+                 running node with --addr or, if none has joined, add --no-later-nodes",
+                self.files.file.address
+            ))
+        })
     }
 
     /// Asks all nodes for a newer registry than `known`. Fails if the set has gone on without this
@@ -169,7 +227,7 @@ impl StoppedNode {
         addrs: &[Addr],
         timeout: Duration,
     ) -> Result<Overview, RecoveryError> {
-        let view = survey(network, known, addrs, timeout).await?;
+        let view = survey(network, known, addrs, &self.assurances.gone, timeout).await?;
         if view.registry.set_of(self.id()) != Some(self.set) {
             return Err(RecoveryError::Removed(self.id()));
         }
@@ -267,8 +325,8 @@ impl Services {
     ) -> Result<Vec<String>, RecoveryError> {
         let mut remarks = Vec::new();
         if !view.registry.nodes.keys().any(|node| view.is_up(*node)) {
-            let remark = "no other node answers: if nodes have joined since this one stopped, pass \
-                one of them as --addr, or THE CLUSTER FORGETS THEM AND THEIR KEYS";
+            let remark = "no other node answers or calls: if nodes have joined since this one \
+                stopped, start one of them first, or the cluster forgets them and their keys";
             remarks.push(remark.to_owned());
         }
         let mut registry = view.registry;
@@ -300,11 +358,6 @@ impl Services {
         let master = Master::Recovered { state: shardmaster, as_node: &as_node };
         remarks.push(shards::catch_up(group, master, &store, timeout).await?);
 
-        self.locks.machine_mut().revoke_all(SKIPPED_TOKENS);
-        let remark =
-            "all lock sessions end: start the node only once the longest lease has run out";
-        remarks.push(remark.to_owned());
-
         // The other nodes of the set are displaced here, because the planner would miss those that
         // were leaving already.
         let others: Vec<_> = registry.nodes_of(FIRST_SET).filter(|node| *node != file.id).collect();
@@ -314,6 +367,32 @@ impl Services {
         file.registry = registry;
         Ok(remarks)
     }
+
+    /// Ends all lock sessions, and returns the remark about that.
+    fn revoke_locks(&mut self, longest_lease: Option<Duration>) -> String {
+        let asked = longest_lease.unwrap_or(MAX_GRACE_PERIOD);
+        let grace_period = self.locks.machine_mut().revoke_all(SKIPPED_TOKENS, asked);
+        let remark = format!(
+            "all lock sessions end, and no lock is granted for {} after the start",
+            crate::health::describe_grace_period(grace_period)
+        );
+        match longest_lease {
+            Some(_) => remark,
+            None => {
+                remark + ": if no client has so long a lease and lock delay, add --longest-lease"
+            }
+        }
+    }
+}
+
+/// Returns the sentence for an operator whose command needs the nodes at `names` to be down.
+#[must_use]
+pub fn explain_unresolved(names: &UnresolvedNames) -> String {
+    let addrs: Vec<_> = names.0.keys().map(Addr::as_str).collect();
+    format!(
+        "{names}: repair the name server or, if each of these machines is gone for good, add --gone {}",
+        addrs.join(",")
+    )
 }
 
 /// A node's directory, and what has been read from it.

@@ -23,7 +23,10 @@ use tokio::{
 };
 use tokio_util::{io::InspectReader, task::AbortOnDropHandle};
 
-use crate::registry::{GroupId, Registry};
+use crate::{
+    message::INIT_SERVICE,
+    registry::{GroupId, Registry},
+};
 
 /// The servers of a node, by the name under which they listen.
 pub(crate) struct Router {
@@ -43,6 +46,9 @@ pub(crate) fn services(group: GroupId) -> (&'static str, &'static str) {
 
 /// Returns the name of the server for `service`. The node's own server refuses the unknown ones.
 fn server_of(service: &str) -> &'static str {
+    if service == INIT_SERVICE {
+        return INIT_SERVICE;
+    }
     let mut all = GroupId::of_set(crate::registry::FIRST_SET).map(services);
     let found = all.find(|(clients, peers)| service == *clients || service.starts_with(peers));
     found.map_or(crate::SERVICE, |(name, _)| name)

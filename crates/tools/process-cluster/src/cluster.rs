@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use ::cluster::{
-    Admin,
+    Admin, InitError,
     overview::Overview,
     planner::{Severity, findings, plan},
     registry::{FIRST_SET, Registry},
@@ -81,6 +81,7 @@ pub async fn start(
         return Ok("a lock service".to_owned());
     }
     if let Topology::Start(_) = nodes.topology {
+        init(nodes).await?;
         return wait_until_formed(nodes, groups).await;
     }
 
@@ -89,6 +90,19 @@ pub async fn start(
     let members = (1..=groups).map(Gid).map(|gid| (gid, nodes.members(gid))).collect();
     // A group is founded only by all of its nodes, so after an exit there is nothing to wait for.
     unless_node_exits(nodes, Box::pin(set_up(&connections, members, shards))).await
+}
+
+/// Does what `synod init` does, unless the nodes have a cluster already, as a lone one may.
+pub async fn init(nodes: &mut Processes) -> Result<(), Error> {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let addrs: Vec<_> = nodes.running().into_iter().map(|node| nodes.addr(node).clone()).collect();
+    let found = async move {
+        match ::cluster::init::run(&network, &addrs, TIMEOUT).await {
+            Ok(_) | Err(InitError::Exists { .. }) => Ok(()),
+            Err(error) => Err(check_failed(error)),
+        }
+    };
+    unless_node_exits(nodes, Box::pin(found)).await
 }
 
 /// Waits until the nodes of `synod start` have formed this many `groups`, each with its shards.

@@ -1,14 +1,15 @@
 //! Detects a state machine that is not deterministic: replicas must have equal hashes at equal indexes.
 //!
-//! Each replica sends its recent hashes to the other members. It only reports a difference, because it
-//! cannot tell which side is right.
+//! Each replica sends its recent hashes to the other members, and reports each difference. It stops only
+//! if a majority of the voters agree with each other against it. If all three of a group differ, none can
+//! tell which is right, and stopping them all would only add an outage.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use protocol::{Effects, NodeId};
 
 use crate::{
-    consensus::{Consensus, Level, Slot},
+    consensus::{Consensus, Level, Membership, Slot, Stop},
     core::Replica,
     message::{EntryHashes, Output, PeerHashes},
 };
@@ -33,22 +34,25 @@ impl Subject {
         }
     }
 
-    /// Returns `None` if one side has no such hash.
-    fn is_equal(self, own: &EntryHashes, other: &EntryHashes) -> Option<bool> {
+    /// Returns `None` if the entry has no such hash.
+    fn hash(self, hashes: &EntryHashes) -> Option<u64> {
         match self {
-            Self::Responses => Some(own.responses == other.responses),
-            Self::States => Some(own.state? == other.state?),
+            Self::Responses => Some(hashes.responses),
+            Self::States => hashes.state,
         }
     }
 }
 
-/// The result of comparing one [`Subject`] with a peer.
-enum Finding {
-    /// The replicas have no index at which both have a hash.
-    NothingInCommon,
-    Equal,
-    /// This is the lowest index at which the hashes differ.
-    DiffersAt(Slot),
+/// A peer's hashes that differ from this replica's, by index.
+type OtherHashes = BTreeMap<Slot, u64>;
+
+/// How a peer differs in one [`Subject`].
+#[derive(Debug)]
+struct Difference {
+    /// The index at which the difference was first seen.
+    first_index: Slot,
+    /// Those of its latest report that had a difference. At most [`MAX_ENTRIES`].
+    hashes: OtherHashes,
 }
 
 /// The hashes of a replica's latest entries, and the differences that it has found.
@@ -60,8 +64,7 @@ pub(in crate::core) struct Comparison {
     last_report: Slot,
     /// The value of `applied` at the report before the last.
     previous_report: Slot,
-    /// The index at which each difference was first seen.
-    differences: BTreeMap<(NodeId, Subject), Slot>,
+    differences: BTreeMap<(NodeId, Subject), Difference>,
 }
 
 impl Comparison {
@@ -74,27 +77,45 @@ impl Comparison {
     /// Returns the lowest index at which each peer is known to differ.
     pub(in crate::core) fn differences(&self) -> BTreeMap<NodeId, Slot> {
         let mut lowest = BTreeMap::new();
-        for (&(peer, _), &index) in &self.differences {
+        for (&(peer, _), difference) in &self.differences {
+            let index = difference.first_index;
             lowest.entry(peer).and_modify(|known| *known = index.min(*known)).or_insert(index);
         }
         lowest
     }
 
     /// Compares a peer's hashes with those of this replica, whose next index to apply is `applied`.
-    fn compare(&self, subject: Subject, applied: Slot, peer: &PeerHashes) -> Finding {
-        let mut finding = Finding::NothingInCommon;
-        // The latest entry comes first, so the last difference has the lowest index.
+    /// Returns `None` if the replicas have no index at which both have a hash.
+    fn compare(&self, subject: Subject, applied: Slot, peer: &PeerHashes) -> Option<OtherHashes> {
+        let mut differing = None;
         for (index, other) in (0..peer.applied.0).rev().zip(&peer.recent) {
-            let Some(own) = self.hashes_at(index, applied) else { continue };
-            match subject.is_equal(own, other) {
-                Some(false) => finding = Finding::DiffersAt(Slot(index)),
-                Some(true) if matches!(finding, Finding::NothingInCommon) => {
-                    finding = Finding::Equal;
-                }
-                _ => {}
+            let own = self.hashes_at(index, applied).and_then(|own| subject.hash(own));
+            let (Some(own), Some(other)) = (own, subject.hash(other)) else { continue };
+
+            let differing: &mut OtherHashes = differing.get_or_insert_default();
+            if own != other {
+                differing.insert(Slot(index), other);
             }
         }
-        finding
+        differing
+    }
+
+    /// Returns the lowest index of `hashes` at which a majority of the voters have reported that hash.
+    fn outvoted_at(
+        &self,
+        subject: Subject,
+        hashes: &OtherHashes,
+        membership: &Membership,
+    ) -> Option<Slot> {
+        let voters = &membership.voters;
+        let reports: Vec<_> =
+            voters.keys().filter_map(|voter| self.differences.get(&(*voter, subject))).collect();
+
+        let has_majority = |(index, hash): &(&Slot, &u64)| {
+            let agreeing = reports.iter().filter(|report| report.hashes.get(index) == Some(hash));
+            agreeing.count() > voters.len() / 2
+        };
+        hashes.iter().find(has_majority).map(|(index, _)| *index)
     }
 
     /// Returns the hashes of the entry `index`, if this replica has applied that entry recently.
@@ -105,35 +126,44 @@ impl Comparison {
 }
 
 impl<C: Consensus> Replica<C> {
-    /// Compares a member's hashes with this replica's, and reports a new difference.
+    /// Compares a member's hashes with this replica's. Reports a new difference, and stops the replica if
+    /// a majority agrees against it.
     pub(in crate::core) fn on_peer_hashes(
         &mut self,
         peer: NodeId,
         hashes: &PeerHashes,
         fx: &mut Effects<Self>,
     ) {
-        if self.consensus.membership().is_none_or(|members| members.member(peer).is_none()) {
+        let Some(membership) = self.consensus.membership() else { return };
+        if membership.member(peer).is_none() {
             return;
         }
 
         for subject in [Subject::Responses, Subject::States] {
-            let finding = self.comparison.compare(subject, self.applied, hashes);
+            let Some(hashes) = self.comparison.compare(subject, self.applied, hashes) else {
+                continue;
+            };
             let differences = &mut self.comparison.differences;
-            match finding {
-                Finding::Equal => {
-                    differences.remove(&(peer, subject));
-                }
-                Finding::DiffersAt(Slot(index)) if !differences.contains_key(&(peer, subject)) => {
-                    differences.insert((peer, subject), Slot(index));
-                    let name = subject.name();
-                    let text = format!(
-                        "{} and {peer} have different {name}, first seen at index {index}: check that \
-                         `apply` is deterministic, and that they have the same program and initial state",
-                        self.config.me
-                    );
-                    fx.output_immediately(Output::Notice(Level::ERROR, text));
-                }
-                Finding::DiffersAt(_) | Finding::NothingInCommon => {}
+            let known = differences.remove(&(peer, subject));
+            let Some(&lowest) = hashes.keys().next() else { continue };
+
+            if known.is_none() {
+                let text = format!(
+                    "{} and {peer} have different {}, first seen at index {}: check that `apply` is \
+                     deterministic, and that they have the same program and initial state",
+                    self.config.me,
+                    subject.name(),
+                    lowest.0
+                );
+                fx.output_immediately(Output::Notice(Level::ERROR, text));
+            }
+            let first_index = known.map_or(lowest, |known| known.first_index);
+            differences.insert((peer, subject), Difference { first_index, hashes });
+
+            let hashes = &self.comparison.differences[&(peer, subject)].hashes;
+            if let Some(index) = self.comparison.outvoted_at(subject, hashes, membership) {
+                self.stop(Stop::Diverged(index), fx);
+                return;
             }
         }
     }

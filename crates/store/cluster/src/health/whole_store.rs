@@ -44,6 +44,8 @@ pub(crate) struct Inspection {
     pub(crate) unreached: BTreeMap<Gid, BTreeSet<GroupId>>,
     /// The findings about transactions.
     pub(crate) stuck_transactions: Vec<Notice>,
+    /// For how long a recovered lock service still grants no lock.
+    pub(crate) lock_grace_period: Option<Duration>,
 }
 
 impl Inspection {
@@ -91,6 +93,7 @@ impl Inspection {
             }),
             groups: self.groups.into_iter().map(|(id, group)| (Some(id), group)).collect(),
             shards: Some(self.shard_view),
+            lock_grace_period: self.lock_grace_period,
         }
     }
 
@@ -126,6 +129,13 @@ impl Inspection {
         }
 
         findings.extend(self.stuck_transactions.iter().cloned());
+        if let Some(left) = self.lock_grace_period {
+            findings.push(Notice::remark(format!(
+                "no lock is granted for another {}, because a holder from before the recovery may \
+                 still rely on its lease",
+                super::describe_grace_period(left)
+            )));
+        }
         findings.extend(remarks(view));
         findings.extend(clocks::findings(&self.groups));
         findings.sort_by_key(|finding| Reverse(finding.severity));

@@ -29,7 +29,7 @@ pub(super) async fn run(host: &Host) -> ! {
 /// Keeps calling the addresses of `--join` that the registry lacks.
 ///
 /// The registry's leader calls all other addresses, and a call keeps empty nodes from founding a
-/// cluster. Without these calls, the machines of `--join` would found a second cluster if they returned
+/// cluster. Without these calls, the machines of `--join` could found a second cluster if they returned
 /// with empty disks after spares had replaced them all.
 async fn call_unlisted(host: &Host) -> ! {
     join_all(host.config.join.iter().map(|addr| keep_calling(host, addr))).await;

@@ -4,21 +4,21 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use net::{
-    Addr, ConnectionLimits, Freshness, Identity, RpcService, Server,
+    Addr, ConnectionLimits, Freshness, Identity, Role, RpcService, RunningNode, Server,
     limits::{CONNECT_TIMEOUT, FIRST_CALL_TIMEOUT},
 };
 use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
+    sync::{mpsc, oneshot, watch},
+    time::{Instant, sleep, timeout},
 };
 
 use super::host::MAX_TIME_TO_SEARCH;
 use crate::{
     Config, NodeError, SERVICE,
     config::{DEFAULT_REPLICAS, is_loopback, is_wildcard},
-    founding::{Answers, Decision, Description, decide},
-    message::{Failure, NO_ID, Reply, Request, ask, describe, describe_all},
+    founding::{Answers, Decision, Description, INIT_IS_MISSING, Processes, decide, processes},
+    message::{Failure, INIT_SERVICE, NO_ID, Reply, Request, ask, describe, describe_all},
     registry::{Build, MAX_NAME_BYTES, NodeEntry, Registry},
     router::Router,
     storage::{DataDir, NodeFile},
@@ -28,16 +28,15 @@ use crate::{
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest delay between two rounds of an empty node.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The time until a waiting node first says for whom. It is longer than the delay of an ordinary
-/// founding, which is no cause for a warning.
-const FIRST_REPORT_DELAY: Duration = FOUNDING_DELAY.saturating_add(Duration::from_secs(1));
+/// The time until a waiting node first says for whom. A node that joins a running cluster is faster.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(2);
 /// The time between two such lines.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long an empty node listens for a call from an existing cluster before it founds one. The time
 /// counts once all addresses of `--join` answer, because only then is the network known to be up.
 /// A node that has lost its leader must have time to begin its search, and then to connect.
-const FOUNDING_DELAY: Duration = MAX_TIME_TO_SEARCH.saturating_add(CONNECT_TIMEOUT);
+pub(crate) const FOUNDING_DELAY: Duration = MAX_TIME_TO_SEARCH.saturating_add(CONNECT_TIMEOUT);
 /// How long such a call keeps the nodes from founding.
 const CALLER_LIFETIME: Duration = Duration::from_secs(5);
 
@@ -57,6 +56,41 @@ fn with_caller(me: &Description, last_call: &LastCall) -> Description {
         _ => None,
     };
     Description { caller, ..me.clone() }
+}
+
+/// The operator's request to found a cluster. It counts only while its caller waits.
+struct Init {
+    processes: Processes,
+    /// Takes what is missing, if the node refuses.
+    refusal: oneshot::Sender<String>,
+}
+
+/// Serves the operator's requests to the empty node `me`, and passes each `init` on.
+fn serve_init(
+    router: &Router,
+    me: &Description,
+    last_call: &LastCall,
+) -> (RunningNode, mpsc::Receiver<Init>) {
+    let (sender, inits) = mpsc::channel(1);
+    let me = me.clone();
+    let last_call = last_call.clone();
+    let role_for = |_: &Request| Role::Admin;
+    let service = RpcService::with_roles(ConnectionLimits::CLIENT, role_for, move |_, request| {
+        let description = with_caller(&me, &last_call);
+        let sender = sender.clone();
+        async move {
+            let Request::Init(processes) = request else {
+                return Ok(Reply::Description(description));
+            };
+            let (refusal, missing) = oneshot::channel();
+            let _ = sender.send(Init { processes, refusal }).await;
+            Ok(missing.await.map_or(Reply::Noted, Reply::NotAdmitted))
+        }
+    });
+
+    // A client takes no server without a cluster id, and uses this one for a single request.
+    let server = Server::new(Identity::fixed(ClusterId(0), NO_ID)).mount(INIT_SERVICE, service);
+    (server.start(router.listener(INIT_SERVICE)), inits)
 }
 
 fn alone_error(bound: &Addr) -> NodeError {
@@ -153,7 +187,10 @@ pub(super) async fn enter(
 
     match file {
         Some(file) => reenter(config, bound, &me, file).await,
-        None => get_id(config, bound, dir, &me, &last_call).await,
+        None => {
+            let (_server, inits) = serve_init(router, &me, &last_call);
+            get_id(config, bound, dir, &me, &last_call, inits).await
+        }
     }
 }
 
@@ -257,15 +294,23 @@ async fn get_id(
     dir: &DataDir,
     me: &Description,
     last_call: &LastCall,
+    mut inits: mpsc::Receiver<Init>,
 ) -> Result<NodeFile, NodeError> {
     let started = Instant::now();
     let mut report_at = started + FIRST_REPORT_DELAY;
     // No existing cluster can know a node that admits no others, or that has a random port.
     let may_be_called = !config.is_single_node && !has_any_port(config);
     let mut all_answer_since = None;
+    let mut known_processes = Processes::new();
+    let mut init: Option<Init> = None;
 
     loop {
         let answers = describe_join(config, me).await;
+        init.take_if(|init| init.refusal.is_closed());
+        // A node that has just restarted has not heard the earlier calls.
+        if std::mem::replace(&mut known_processes, processes(&answers)) != known_processes {
+            all_answer_since = None;
+        }
         let listening_time = if answers.values().all(Result::is_ok) {
             all_answer_since.get_or_insert_with(Instant::now).elapsed()
         } else {
@@ -290,7 +335,8 @@ async fn get_id(
         });
 
         // An arm that neither returns nor continues says what the node is waiting for.
-        let missing = match (decide(&with_caller(me, last_call), &answers), entry) {
+        let named = init.as_ref().map(|init| &init.processes);
+        let missing = match (decide(&with_caller(me, last_call), &answers, named), entry) {
             (Decision::TwoClusters { first, second }, _) => {
                 return Err(NodeError::TwoClusters { first, second });
             }
@@ -327,10 +373,20 @@ async fn get_id(
         };
 
         if Instant::now() >= report_at {
-            tracing::warn!("this node is new and waits for {missing}");
+            tracing::warn!(
+                "the data directory is empty: is its volume missing, or --data wrong? If not, this \
+                 node is new and waits for {missing}"
+            );
             report_at += REPORT_INTERVAL;
         }
-        sleep((started.elapsed() / 10).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL)).await;
+        if let Some(Init { refusal, .. }) = init.take() {
+            let has_restarted = missing == INIT_IS_MISSING;
+            let again = "another `synod init`, because one of them has restarted";
+            let _ = refusal.send(if has_restarted { again.to_owned() } else { missing });
+        }
+
+        let pause = (started.elapsed() / 10).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
+        init = timeout(pause, inits.recv()).await.ok().flatten();
     }
 }
 

@@ -32,7 +32,7 @@ use crate::{
 /// The time between two rounds of the search for the others.
 pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time from the last poll of a node to its first search. Empty nodes rely on it: they
-/// found a new cluster if no search reaches them.
+/// obey an `init` only if no search reaches them.
 pub(super) const MAX_TIME_TO_SEARCH: Duration = MAX_SILENCE.saturating_add(SEARCH_INTERVAL);
 
 /// The most requests for which a node tests its links at a time. Further requests wait. Each test opens a

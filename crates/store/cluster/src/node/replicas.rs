@@ -13,7 +13,9 @@ use std::{
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{Addr, IdentityError, NodeAddrs, RunningNode};
 use paxosrsm::{
-    Members, MultiPaxos, Server, consensus::LeftBehind, server::OpenError,
+    Members, MultiPaxos, Server,
+    consensus::{Diverged, LeftBehind},
+    server::OpenError,
     wal::storage::NodeStorage,
 };
 use protocol::{ClusterVersion, NodeId};
@@ -400,7 +402,7 @@ fn failure(group: GroupId, error: io::Error) -> NodeError {
     if let Some(cause) = error.get_ref().and_then(|error| error.downcast_ref()) {
         return NodeError::Undecodable { group: group.to_string(), cause: *cause };
     }
-    match error.get_ref().and_then(|error| error.downcast_ref::<IdentityError>()) {
+    match error.get_ref().filter(|cause| cause.is::<IdentityError>() || cause.is::<Diverged>()) {
         Some(cause) => NodeError::Damaged(format!("{cause} ({group})")),
         None => NodeError::Disk { part: format!("the replica of {group}"), cause: error },
     }

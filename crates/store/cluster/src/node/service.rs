@@ -64,6 +64,7 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
             Reply::Noted
         }
         Request::Finalize(version) => finalize(host, version).await?,
+        Request::Init(_) => Reply::NotAdmitted("no `synod init`: it has a cluster".to_owned()),
         Request::Remove(node) => {
             let view = overview()?;
             change_removal(host, &view, plan_removal(&view, node)).await?

@@ -107,7 +107,7 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
     simulation.kill(2).await;
 
     let node = open_stopped(simulation.volume(3)).unwrap();
-    node.prepare(&simulation.network("operator"), &[], TIMEOUT).await.unwrap().save().unwrap();
+    node.prepare(&simulation.network("db3"), &[], TIMEOUT).await.unwrap().save().unwrap();
     let storage = simulation.remove_volume(3);
     simulation.insert_volume(1, storage);
     simulation.start(1).await;
@@ -183,6 +183,8 @@ async fn operator_never_sees_the_empty_registry_of_a_cluster_that_is_being_found
         Some(admin.overview().await.registry.version)
     };
     // The nodes found their cluster after 3.5 s.
-    let versions = futures_util::future::join_all((1500..4500).step_by(5).map(look)).await;
+    let looks = futures_util::future::join_all((1500..4500).step_by(5).map(look));
+    let (versions, founded) = tokio::join!(looks, simulation.init());
+    founded.unwrap();
     assert_ne!(versions.into_iter().flatten().min().unwrap(), 0);
 }

@@ -16,6 +16,7 @@ async fn start() -> Simulation {
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(3, 1).await;
     simulation
 }
@@ -48,7 +49,9 @@ async fn two_clocks_that_differ_expire_nothing_and_are_named() {
         simulation.start(machine).await;
     }
     sleep(MINUTE).await;
-    assert!(client.get("k").await.unwrap().is_some());
+    let error = client.get("k").await.unwrap_err().to_string();
+    assert!(error.starts_with("not applied: the group has no time"), "{error}");
+    client.put("lasting", "v").await.unwrap();
     let error = client.put_expiring("l", "v", Expiry::In(MINUTE)).await.unwrap_err().to_string();
     assert!(error.starts_with("not applied: the group has no time"), "{error}");
     let report = simulation.status().await;

@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use cluster::{
-    founding::{Decision, Description, decide},
+    founding::{Decision, Description, Processes, decide},
     registry::Registry,
 };
 use protocol::{ClusterId, NodeId};
@@ -19,10 +19,20 @@ fn member(cluster: u64) -> Description {
     Description { member: Some((NodeId(1), registry)), ..empty(9) }
 }
 
-/// The answers of `a`, `b` and `c`. `None` is a node that is down.
+/// Decides on the answers of `a`, `b` and `c`, and an `init` that names those that answer. `None` is a node
+/// that is down.
 fn decide_for(me: &Description, nodes: [Option<Description>; 3]) -> Decision {
+    let init = nodes.iter().flatten().map(|node| node.instance).collect();
+    decide_with(me, nodes, Some(&init))
+}
+
+fn decide_with(
+    me: &Description,
+    nodes: [Option<Description>; 3],
+    init: Option<&Processes>,
+) -> Decision {
     let answers = nodes.map(|node| node.ok_or("down".to_owned()));
-    decide(me, &["a", "b", "c"].map(String::from).into_iter().zip(answers).collect())
+    decide(me, &["a", "b", "c"].map(String::from).into_iter().zip(answers).collect(), init)
 }
 
 #[test]
@@ -32,7 +42,16 @@ fn only_the_first_of_the_empty_nodes_founds() {
     for other in [2, 3, 4] {
         assert_matches!(decide_for(&empty(other), all()), Decision::Wait(_));
     }
-    assert_eq!(decide(&Description::default(), &[].into()), Decision::Found(1));
+    assert_eq!(decide(&Description::default(), &[].into(), None), Decision::Found(1));
+}
+
+#[test]
+fn nobody_founds_without_an_init_that_names_these_processes() {
+    for init in [None, Some([1, 2].into()), Some([1, 2, 9].into())] {
+        let all = [1, 2, 3].map(|instance| Some(empty(instance)));
+        let decision = decide_with(&empty(1), all, init.as_ref());
+        assert_matches!(decision, Decision::Wait(text) if text.contains("`synod init`"));
+    }
 }
 
 #[test]

@@ -186,6 +186,7 @@ fn messages_match_golden_bytes() {
             Request::Reach([NODE].into()),
             Request::Padded("ab".into()),
             Request::Finalize(ClusterVersion::V2),
+            Request::Init([300].into()),
         ],
         variants!(Request:
             "describe" => Request::Describe(..),
@@ -200,6 +201,7 @@ fn messages_match_golden_bytes() {
             "reach" => Request::Reach(..),
             "padded" => Request::Padded(..),
             "finalize" => Request::Finalize(..),
+            "init" => Request::Init(..),
         ),
     );
 

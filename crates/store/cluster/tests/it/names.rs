@@ -5,6 +5,7 @@ use std::{assert_matches, sync::atomic::Ordering::Relaxed, time::Duration};
 use cluster::{
     Client, RecoveryError,
     probe::{Hosted, Prober},
+    recovery::Assurances,
 };
 use net::NameServer;
 use tokio::time::sleep;
@@ -36,6 +37,7 @@ async fn cluster_is_founded_and_serves_although_each_name_begins_with_a_silent_a
         simulation.set_addrs(&addr(machine), &["silent:7001".into(), addr(machine)]);
         simulation.start(machine).await;
     }
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(3, 1).await;
     simulation.client().await.put("key", "value").await.unwrap();
 }
@@ -78,13 +80,14 @@ async fn empty_node_founds_nothing_on_earlier_answers_of_the_name_server() {
 
     simulation.set_name_server("db1", FAILING);
     simulation.start(3).await;
-    sleep(TIMEOUT).await;
+    assert_matches!(simulation.init().await, Err(_));
     let network = simulation.network("client");
     let found = cluster::discover(&network, &[addr(1)], None, Duration::from_secs(1)).await;
     assert_matches!(found, Err(_));
 
     let slow = NameServer { is_failing: false, ..SILENT };
-    simulation.set_name_server("db1", slow);
+    simulation.set_name_server("db1", NameServer { delay: Duration::from_secs(2), ..slow });
+    simulation.init().await.unwrap();
     cluster::discover(&network, &[addr(1)], None, TIMEOUT).await.unwrap();
 }
 
@@ -92,10 +95,13 @@ async fn empty_node_founds_nothing_on_earlier_answers_of_the_name_server() {
 async fn recover_refuses_while_the_name_server_hides_whether_the_others_run() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.kill(3).await;
-    let prepare = async |simulation: &Simulation| {
+    let prepare_without = async |simulation: &Simulation, gone: &[u16]| {
+        let gone = gone.iter().copied().map(addr).collect();
         let node = open_stopped(simulation.copy(&simulation.volume(3))).unwrap();
+        let node = node.with_assurances(Assurances { gone, ..Assurances::default() });
         node.prepare(&simulation.network("db3"), &[], Duration::from_secs(5)).await.map(drop)
     };
+    let prepare = async |simulation: &Simulation| prepare_without(simulation, &[]).await;
 
     assert_matches!(prepare(&simulation).await, Err(RecoveryError::MemberIsUp(_)));
 
@@ -109,12 +115,20 @@ async fn recover_refuses_while_the_name_server_hides_whether_the_others_run() {
     simulation.set_name_server("db3", slow);
     assert_matches!(prepare(&simulation).await, Err(RecoveryError::MemberIsUp(_)));
 
-    // The names of machines that are gone may no longer exist.
+    // A node that still answers is not gone, whatever the operator says.
+    assert_matches!(prepare_without(&simulation, &[1, 2]).await, Err(RecoveryError::MemberIsUp(_)));
+
+    // An unknown name is no evidence, because some systems report a failed name server in that way.
+    simulation.hardware.repair();
     for machine in [1, 2] {
         simulation.kill(machine).await;
         simulation.set_addrs(&addr(machine), &[]);
     }
-    assert_matches!(prepare(&simulation).await, Ok(()));
+    for (gone, hint) in [(&[][..], "--gone db1:7001,db2:7001"), (&[1], "--gone db2:7001")] {
+        let result = prepare_without(&simulation, gone).await;
+        assert_matches!(result, Err(RecoveryError::Unreachable(text)) if text.ends_with(hint));
+    }
+    assert_matches!(prepare_without(&simulation, &[1, 2]).await, Ok(()));
 }
 
 #[virtual_time::test]

@@ -27,6 +27,7 @@ async fn three_nodes_found_one_cluster_in_any_order() {
             sleep(Duration::from_secs(3)).await;
             simulation.start(machine).await;
         }
+        simulation.init().await.unwrap();
         simulation.client().await.put("key", "value").await.unwrap();
         let view = simulation.wait_for_layout(4, 1).await;
         assert!(
@@ -352,6 +353,7 @@ async fn node_on_a_wildcard_address_finds_out_where_it_runs() {
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(3, 1).await;
     simulation.insert_volume(4, simulation.copy(&simulation.volume(2)));
     assert_matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001");

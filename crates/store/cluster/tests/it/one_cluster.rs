@@ -2,13 +2,20 @@
 
 use std::{assert_matches, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use cluster::{Client, ClusterId, Config, Node, NodeError, discover};
+use cluster::{Client, ClusterId, Config, InitError, Node, NodeError, discover, init::Order};
 use tokio::time::sleep;
 
 use crate::simulation::{Simulation, TIMEOUT, addr};
 
-/// Waits for longer than any founding takes, and requires that `machine` is still in no cluster.
+/// Runs `synod init` by mistake, and requires that `machine` is still in no cluster.
 async fn assert_stays_empty(simulation: &Simulation, machine: u16) {
+    let result = simulation.init().await;
+    assert_matches!(result, Err(InitError::NotReady(_) | InitError::Exists { .. }));
+    assert_is_empty(simulation, machine).await;
+}
+
+/// Waits for longer than any founding takes, and requires that `machine` is in no cluster.
+async fn assert_is_empty(simulation: &Simulation, machine: u16) {
     let found = discover(&simulation.network("client"), &[addr(machine)], None, TIMEOUT).await;
     assert_matches!(found, Err(error) if error.to_string().contains("it is new"));
 }
@@ -19,12 +26,56 @@ async fn start_in(simulation: &mut Simulation, machine: u16, cluster: ClusterId)
 }
 
 #[virtual_time::test]
+async fn nodes_that_all_lack_their_volumes_wait_and_a_late_init_founds_nothing() {
+    let mut simulation = Simulation::new();
+    for machine in 1..=3 {
+        simulation.start(machine).await;
+    }
+    assert_is_empty(&simulation, 1).await;
+    let network = simulation.network("admin");
+    let late = Order::prepare(&network, &[addr(2)]).await.unwrap();
+    let cluster = simulation.init().await.unwrap();
+    assert_eq!(simulation.wait_for_layout(3, 1).await.registry.cluster, cluster);
+    assert_matches!(simulation.init().await, Err(InitError::Exists { .. }));
+
+    for machine in 1..=3 {
+        simulation.kill(machine).await;
+        simulation.remove_volume(machine);
+    }
+    for machine in 1..=3 {
+        simulation.start(machine).await;
+    }
+    assert_is_empty(&simulation, 1).await;
+    assert_matches!(late.send(&network).await, Err(InitError::NotReady(_)));
+    assert_is_empty(&simulation, 1).await;
+}
+
+#[virtual_time::test]
+async fn refused_init_founds_nothing_once_the_missing_node_is_up() {
+    let mut simulation = Simulation::new();
+    assert_matches!(simulation.init().await, Err(InitError::Unreachable(_)));
+    simulation.start(1).await;
+    simulation.start(2).await;
+    let result = simulation.init().await;
+    assert_matches!(result, Err(InitError::NotReady(missing)) if missing.contains("db3:7001"));
+
+    // Now the operator reaches the third node, and the founder does not.
+    simulation.start(3).await;
+    simulation.separate("db1", "db3");
+    assert_matches!(simulation.init().await, Err(InitError::NotReady(_)));
+    simulation.hardware.repair();
+    assert_is_empty(&simulation, 1).await;
+    simulation.init().await.unwrap();
+}
+
+#[virtual_time::test]
 async fn replaced_machines_of_join_found_nothing_when_they_return_empty() {
     let mut simulation = Simulation::new();
     simulation.join.truncate(2);
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(3, 1).await;
     simulation.start(4).await;
     simulation.start(5).await;
@@ -75,9 +126,11 @@ async fn time_to_hear_of_the_cluster_counts_from_when_the_network_is_up() {
     // The empty nodes reach each other a moment before the fourth reaches them.
     simulation.hardware.repair();
     simulation.isolate("db4");
-    sleep(Duration::from_secs(1)).await;
-    simulation.hardware.repair();
-    assert_stays_empty(&simulation, 1).await;
+    let reconnect = async {
+        sleep(Duration::from_secs(1)).await;
+        simulation.hardware.repair();
+    };
+    tokio::join!(assert_stays_empty(&simulation, 1), reconnect);
 }
 
 #[virtual_time::test]

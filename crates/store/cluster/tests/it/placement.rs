@@ -172,6 +172,9 @@ async fn status_says_what_five_replicas_lack_until_they_have_it() {
         if machine < 3 {
             continue;
         }
+        if machine == 3 {
+            simulation.init().await.unwrap();
+        }
 
         simulation.wait_for_layout(machine.into(), 1).await;
         let status = simulation.status().await;

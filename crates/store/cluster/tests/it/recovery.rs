@@ -1,21 +1,26 @@
 //! Health and recovery from a lost majority, with real nodes in virtual time.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
-use cluster::{Client, RecoveryError, health::HealthLevel, inspect, recovery::Recovery};
+use cluster::{
+    Client, RecoveryError,
+    health::HealthLevel,
+    inspect,
+    recovery::{Assurances, Recovery},
+};
 use protocol::Gid;
 use shardmaster::ConfigNum;
 use tokio::time::sleep;
 use wal::Disk;
 
 use crate::{
-    simulation::{Simulation, TIMEOUT, addr},
+    simulation::{Simulation, TIMEOUT, addr, host},
     storage::open_stopped,
 };
 
 async fn prepare(simulation: &Simulation, machine: u16) -> Result<Recovery, RecoveryError> {
     let node = open_stopped(simulation.volume(machine))?;
-    node.prepare(&simulation.network("operator"), &[], TIMEOUT).await
+    node.prepare(&simulation.network(&host(machine)), &[], TIMEOUT).await
 }
 
 async fn health(simulation: &Simulation) -> HealthLevel {
@@ -203,7 +208,8 @@ async fn survivor_takes_nothing_from_another_cluster_at_the_same_addresses() {
     add_second_set(&mut other).await;
     // The survivors' directories are read on the network of the other cluster.
     let prepare = async |machine| {
-        let node = open_stopped(own.volume(machine))?;
+        let assurances = Assurances { has_no_later_nodes: true, ..Assurances::default() };
+        let node = open_stopped(own.volume(machine))?.with_assurances(assurances);
         node.prepare(&other.network("operator"), &[], Duration::from_secs(1)).await
     };
 
@@ -212,6 +218,65 @@ async fn survivor_takes_nothing_from_another_cluster_at_the_same_addresses() {
     let text = format!("{remarks}\n{error}");
     for part in ["no other node answers", "these groups do not answer", "another cluster"] {
         assert!(text.contains(part), "{text}");
+    }
+}
+
+#[virtual_time::test]
+async fn survivor_hears_of_the_nodes_that_have_joined_since_it_stopped() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.kill(3).await;
+    let stopped = simulation.copy(&simulation.volume(3));
+    simulation.start(3).await;
+    add_second_set(&mut simulation).await;
+    let client = simulation.client().await;
+    for key in KEYS {
+        client.put(key, "v").await.unwrap();
+    }
+    let map = client.store().shardkv().latest_map().await.unwrap();
+    let in_second_set =
+        KEYS.into_iter().find(|key| map.owner(map.shard_of(key.as_bytes())) == Gid(2));
+    for machine in 1..=3 {
+        simulation.kill(machine).await;
+    }
+    simulation.insert_volume(3, stopped);
+
+    // Where the calls to the survivor do not arrive, silence is no evidence.
+    let taken = simulation.network("db3").listen(&addr(3)).await.unwrap();
+    let result = prepare(&simulation, 3).await.map(drop);
+    assert_matches!(result, Err(RecoveryError::Unreachable(text)) if text.contains("--no-later-nodes"));
+    drop(taken);
+
+    prepare(&simulation, 3).await.unwrap().save().unwrap();
+    simulation.start(3).await;
+    sleep(TIMEOUT).await;
+    let value = simulation.client().await.get(in_second_set.unwrap()).await;
+    assert_eq!(value.unwrap(), Some("v".into()));
+}
+
+#[virtual_time::test]
+async fn recovered_store_serves_keys_at_once_and_locks_after_the_longest_lease() {
+    let minute = Duration::from_secs(60);
+    for (longest_lease, shown) in [(None, "120 min"), (Some(3 * minute), "3 min")] {
+        let mut simulation = Simulation::with(3, 1).await;
+        for machine in 1..=3 {
+            simulation.kill(machine).await;
+        }
+        let assurances = Assurances { longest_lease, ..Assurances::default() };
+        let node = open_stopped(simulation.volume(3)).unwrap().with_assurances(assurances);
+        node.prepare(&simulation.network("db3"), &[], TIMEOUT).await.unwrap().save().unwrap();
+        simulation.start(3).await;
+
+        let client = simulation.client().await;
+        client.put("key", "value").await.unwrap();
+        let refusal = client.lock_session(minute).await.err().expect("no session").to_string();
+        assert!(refusal.contains("was recovered"), "{refusal}");
+        let status = simulation.status().await;
+        assert!(status.contains(&format!("no lock is granted for another {shown}")), "{status}");
+
+        sleep(3 * minute - Duration::from_secs(15)).await;
+        assert!(client.lock_session(minute).await.is_err());
+        sleep(minute / 2).await;
+        assert_eq!(client.lock_session(minute).await.is_ok(), longest_lease.is_some());
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use cluster::{
-    Admin, Client, Config, Node, NodeError,
+    Admin, Client, ClusterId, Config, InitError, Node, NodeError,
     health::{Report, StopObstacle, check_stop},
     overview::Overview,
     planner::{Severity, findings, plan},
@@ -125,6 +125,7 @@ impl Simulation {
         for machine in 1..=count {
             simulation.start(machine).await;
         }
+        simulation.init().await.unwrap();
         simulation.wait_for_layout(count.into(), sets).await;
         simulation
     }
@@ -196,6 +197,11 @@ impl Simulation {
     pub async fn start(&mut self, machine: u16) {
         let node = Node::start(self.config(machine)).await.unwrap();
         self.nodes.insert(machine, node);
+    }
+
+    /// Runs `synod init`.
+    pub async fn init(&self) -> Result<ClusterId, InitError> {
+        cluster::init::run(&self.network("admin"), &self.join, TIMEOUT).await
     }
 
     /// Cuts the power of a machine.

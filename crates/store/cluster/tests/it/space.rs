@@ -41,6 +41,7 @@ async fn start_with(adjust: impl Fn(u16, &mut Config)) -> (Simulation, Client) {
         adjust(machine, &mut config);
         simulation.nodes.insert(machine, Node::start(config).await.unwrap());
     }
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(3, 1).await;
     let client = simulation.client().await;
     (simulation, client)

@@ -70,6 +70,7 @@ async fn two_of_five_replicas_may_be_stopped() {
         let config = Config { replicas: Some(5), ..simulation.config(machine) };
         simulation.nodes.insert(machine, Node::start(config).await.unwrap());
     }
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(5, 1).await;
     simulation.kill(5).await;
     restart_each(&mut simulation, &[1, 2, 3, 4]).await;
@@ -83,6 +84,7 @@ async fn only_voter_is_never_safe_to_stop() {
     simulation.join.truncate(2);
     simulation.start(1).await;
     simulation.start(2).await;
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(2, 1).await;
     assert_matches!(simulation.check_stop(1).await, Err(StopObstacle::Never(_)));
     assert_eq!(simulation.check_stop(2).await, Ok(()), "it is a learner");
