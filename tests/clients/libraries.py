@@ -1,7 +1,10 @@
 """Python's libraries for sessions, caches, rate limits and locks, on the nodes REDIS_A and REDIS_B."""
 
 import os
+import signal
+import threading
 import unittest
+import urllib.parse
 
 import django.conf
 import django.core.cache
@@ -77,6 +80,25 @@ class Libraries(unittest.TestCase):
         session["user"] = "ada"
         session.save()
         self.assertEqual(django.core.cache.caches["django1"].get(session.cache_key), {"user": "ada"})
+
+    def test_redis_py_counts_once_while_the_leader_has_no_followers(self):
+        def tell_followers(number):
+            for pid in os.environ["FOLLOWER_PIDS"].split():
+                os.kill(int(pid), number)
+
+        # Unlike `from_url`, this constructor has a timeout and retries.
+        url = urllib.parse.urlparse(os.environ["REDIS_LEADER"])
+        client = self.enterContext(redis.Redis(url.hostname, url.port))
+        client.set("visits", 0)
+
+        tell_followers(signal.SIGSTOP)
+        resume = threading.Timer(7, tell_followers, [signal.SIGCONT])
+        resume.start()
+        self.addCleanup(resume.join)
+        with self.assertRaisesRegex(redis.ResponseError, "may have been applied"):
+            client.incr("visits")
+        resume.join()
+        self.assertIn(client.get("visits"), [b"0", b"1"])
 
     def test_flask_session(self):
         def visit():

@@ -120,6 +120,7 @@ impl Server {
     ) -> Response {
         let start = Instant::now();
         let command = command(&request);
+        let is_event_source = command == Some("watch") && watch::is_event_source(request.headers());
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
 
         // A probe answers everybody, so it has no caller.
@@ -155,6 +156,9 @@ impl Server {
             }
         }
 
+        if is_event_source && status == StatusCode::SERVICE_UNAVAILABLE {
+            response = watch::ask_to_reconnect(response).await;
+        }
         add_headers(&mut response);
         // The client of a gateway that is cut off should connect again, and so reach another node.
         if is_last || self.shared.cut_off.is_cut_off() {

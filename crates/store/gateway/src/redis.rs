@@ -17,6 +17,7 @@ mod glob;
 mod introspection;
 mod keyspace;
 mod listing;
+mod pipeline;
 mod queue;
 mod reply;
 mod request;

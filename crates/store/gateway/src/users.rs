@@ -40,7 +40,9 @@ const PASSWORD_BYTES: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Reads, lists and watches keys, and sees the metrics and the console.
+    /// Sees the metrics, the status and the console, and no key.
+    Monitor,
+    /// Also reads, lists and watches keys.
     Read,
     /// Also writes keys.
     Write,
@@ -59,8 +61,8 @@ impl fmt::Display for Role {
 pub struct Permissions {
     /// What the user may do with keys.
     pub role: Role,
-    /// The prefixes of the keys that the user may touch. If there are none, it may touch all.
-    pub prefixes: Vec<String>,
+    /// The keys that the user may touch.
+    pub keys: Keys,
     /// Whether the user may run Lua scripts.
     pub scripts: bool,
 }
@@ -68,9 +70,22 @@ pub struct Permissions {
 impl Permissions {
     /// Returns whether the user may touch `key`, and so every key that begins with it.
     pub(crate) fn covers(&self, key: &[u8]) -> bool {
-        self.prefixes.is_empty()
-            || self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+        match &self.keys {
+            Keys::All => true,
+            Keys::Under(prefixes) => {
+                prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+            }
+        }
     }
+}
+
+/// The keys that a user may touch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Keys {
+    /// Every key. The user's section of the file has no `prefixes`.
+    All,
+    /// Those that begin with one of these prefixes, none of which is empty.
+    Under(Vec<String>),
 }
 
 /// The reason why a file of users cannot be used.
@@ -93,6 +108,11 @@ pub enum Error {
     /// HTTP's basic authentication could not carry the name.
     #[error("a user's name may have only letters, digits, `.`, `_` and `-`")]
     BadName,
+    /// An unset variable of a shell must not open all keys.
+    #[error(
+        "a prefix is empty: name the start of the user's keys or, for all keys, give no prefix"
+    )]
+    EmptyPrefix,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -108,8 +128,8 @@ struct Entry {
     #[serde(with = "hex")]
     password_sha256: [u8; 32],
     role: Role,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    prefixes: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefixes: Option<Vec<String>>,
     #[serde(default)]
     scripts: bool,
 }
@@ -120,8 +140,14 @@ fn read(path: &Path) -> Result<File, Error> {
 }
 
 fn parse(path: &Path, text: &str) -> Result<File, Error> {
-    toml::from_str(text)
-        .map_err(|error| Error::Malformed { path: path.into(), reason: error.message().into() })
+    let mut file: File = toml::from_str(text)
+        .map_err(|error| Error::Malformed { path: path.into(), reason: error.message().into() })?;
+
+    // An empty prefix matches no key. Refusing the file would keep its earlier, wider users in effect.
+    for prefixes in file.users.values_mut().filter_map(|user| user.prefixes.as_mut()) {
+        prefixes.retain(|prefix| !prefix.is_empty());
+    }
+    Ok(file)
 }
 
 fn sha256(password: &[u8]) -> [u8; 32] {
@@ -140,12 +166,21 @@ pub struct Added {
 ///
 /// # Errors
 ///
-/// If the name is taken or invalid, or the file cannot be used.
+/// If the name is taken or invalid, a prefix is empty, or the file cannot be used.
 pub fn add(path: &Path, name: &str, permissions: Permissions) -> Result<Added, Error> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err(Error::BadName);
     }
+
+    let Permissions { role, keys, scripts } = permissions;
+    let prefixes = match keys {
+        Keys::All => None,
+        Keys::Under(prefixes) if prefixes.iter().any(String::is_empty) => {
+            return Err(Error::EmptyPrefix);
+        }
+        Keys::Under(prefixes) => Some(prefixes),
+    };
 
     let io_error = |error| Error::Io(path.into(), error);
     let old = match fs::read_to_string(path) {
@@ -162,7 +197,6 @@ pub fn add(path: &Path, name: &str, permissions: Permissions) -> Result<Added, E
     let password = hex::encode(random.expose());
 
     // The section is appended to the old text, so that the file keeps its comments.
-    let Permissions { role, prefixes, scripts } = permissions;
     let entry = Entry { password_sha256: sha256(password.as_bytes()), role, prefixes, scripts };
     let section = toml::to_string(&File { users: [(name.into(), entry)].into() });
     let text = format!("{old}\n{}", section.expect("a user is valid TOML"));
@@ -196,7 +230,7 @@ impl Users {
     /// Admits everybody to everything.
     #[must_use]
     pub fn everybody() -> Self {
-        let all = Permissions { role: Role::Admin, prefixes: Vec::new(), scripts: true };
+        let all = Permissions { role: Role::Admin, keys: Keys::All, scripts: true };
         Self { anonymous: Some(Arc::new(all)), ..Self::nobody() }
     }
 
@@ -240,7 +274,8 @@ impl Users {
         if !bool::from(password_sha256.ct_eq(&login.password_sha256)) {
             return None;
         }
-        Some(Arc::new(Permissions { role: *role, prefixes: prefixes.clone(), scripts: *scripts }))
+        let keys = prefixes.clone().map_or(Keys::All, Keys::Under);
+        Some(Arc::new(Permissions { role: *role, keys, scripts: *scripts }))
     }
 
     /// Returns the name of a client's user, or `None` if it is not admitted. Where no login is needed,

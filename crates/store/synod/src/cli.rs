@@ -10,7 +10,7 @@ use crate::{
     commands::{
         backup::{self, BackupFlags},
         cert::{self, CertCommand},
-        finalize_upgrade,
+        finalize_upgrade, init,
         kv::KvCommand,
         load::{self, LoadFlags},
         lock::{self, LockFlags},
@@ -103,6 +103,9 @@ pub(crate) enum CliCommand {
     /// Run a node of the whole store: keys, transactions and locks.
     #[command(after_help = start::HELP)]
     Start(StartFlags),
+    /// Found a new cluster, once, on the nodes that wait for it.
+    #[command(after_help = init::HELP)]
+    Init(ClientFlags),
     /// Run one layer alone, to study it.
     Serve {
         #[command(subcommand)]

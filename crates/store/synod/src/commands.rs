@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod cert;
 pub(crate) mod expiry;
 pub(crate) mod finalize_upgrade;
+pub(crate) mod init;
 pub(crate) mod kv;
 pub(crate) mod load;
 pub(crate) mod lock;

@@ -12,8 +12,8 @@ use crate::{
     arguments,
     cli::{self, Cli, CliCommand},
     commands::{
-        backup, cert, finalize_upgrade, kv, load, lock, node, restore, serve, shard, shell, start,
-        status,
+        backup, cert, finalize_upgrade, init, kv, load, lock, node, restore, serve, shard, shell,
+        start, status,
         testing::{
             bench, chaos,
             check::{self, CheckCommand},
@@ -104,7 +104,8 @@ fn dispatch(matches: &ArgMatches, parts: &Parts, runtime: &Runtime) -> Result<()
             parts.require_built_in("`start`", &instead)?;
             block_on(pin!(start::run(&flags, format)))
         }
-        CliCommand::Node(flags) => block_on(pin!(node::run(&flags, format))),
+        CliCommand::Init(flags) => block_on(pin!(init::run(&flags, format))),
+        CliCommand::Node(flags) => block_on(pin!(node::run(&flags, cli.output))),
         CliCommand::Shard(flags) => block_on(pin!(shard::run(flags, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
         CliCommand::KeyValue(command) => {

@@ -30,19 +30,14 @@ pub(crate) fn not_found(keys: &[Bytes]) -> CliError {
 /// Formats a key and its entry as one line, without the line end.
 pub(crate) fn format_entry(
     key: &[u8],
-    Entry { value, version, deadline }: &Entry,
+    entry: &Entry,
     projection: Projection,
     format: Format,
 ) -> Vec<u8> {
+    let Entry { value, version, deadline } = entry;
     let value = if projection == Projection::Values { Some(value) } else { None };
     match format {
-        Format::Json => {
-            let mut object = entry_to_json(key, value, Some(*version));
-            if let Some(deadline) = deadline {
-                object["expires_at"] = output::format_time(*deadline).into();
-            }
-            object.to_string().into_bytes()
-        }
+        Format::Json => stored_entry_to_json(key, entry, projection).to_string().into_bytes(),
         Format::Plain => match value {
             Some(value) => [key, &b"\t"[..], value].concat(),
             None => key.to_vec(),
@@ -52,6 +47,16 @@ pub(crate) fn format_entry(
             describe_entry(key, value.map(|value| ("=", value)), *version, expiry).into_bytes()
         }
     }
+}
+
+/// Returns a key with its version, its deadline and, if `projection` asks for it, its value.
+pub(crate) fn stored_entry_to_json(key: &[u8], entry: &Entry, projection: Projection) -> Value {
+    let value = (projection == Projection::Values).then_some(&entry.value);
+    let mut object = entry_to_json(key, value, Some(entry.version));
+    if let Some(deadline) = entry.deadline {
+        object["expires_at"] = output::format_time(deadline).into();
+    }
+    object
 }
 
 /// Describes an entry for people, as in `key = value  (version 7, expires in 29s)`. `value` comes

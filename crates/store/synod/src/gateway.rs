@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{SocketAddr, TcpListener},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs},
     path::PathBuf,
     str::FromStr,
     sync::Arc,
@@ -30,6 +30,9 @@ const DEFAULT_REDIS_PORT: u16 = 6379;
 /// The default port of HTTP. It moves with the node's port too.
 const DEFAULT_HTTP_PORT: u16 = 8080;
 
+/// The time for which another program may take to accept a connection to a port that this one wants.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// An address, or `off`.
 #[derive(Clone)]
 pub(crate) struct Port(Option<OptionalPort>);
@@ -40,8 +43,7 @@ impl Port {
         let Some(given) = &self.0 else { return Ok(None) };
         let addr = &given.or_port(default);
         security::check_listen(addr)?;
-        let listener = TcpListener::bind(addr.as_str()).map_err(OpenError::listen(addr))?;
-        Ok(Some(listener))
+        Ok(Some(bind_alone(addr, &[]).map_err(OpenError::listen(addr))?))
     }
 
     /// Returns the host, which is empty if the port is `off`.
@@ -114,13 +116,19 @@ pub(crate) struct Ports {
     users: Users,
     /// The memory of the node in this process, if there is one.
     pub(crate) memory: Option<MemoryLimit>,
-    /// Why a default port is missing, as in "runs without Redis: ...".
-    pub(crate) remarks: Vec<String>,
 }
 
 impl GatewayFlags {
-    /// Opens the ports of a node that listens on `listen`. It does without a default one that is taken.
-    pub(crate) fn bind(&self, listen: &Addr) -> Result<Ports, CliError> {
+    /// Opens the ports of a node that listens on `listen`.
+    pub(crate) fn bind_for_node(&self, listen: &Addr) -> Result<Ports, CliError> {
+        if self.users.is_some() {
+            security::check_own_port_is_closed()?;
+        }
+        self.bind(listen)
+    }
+
+    /// Opens the ports, whose defaults follow `listen`.
+    fn bind(&self, listen: &Addr) -> Result<Ports, CliError> {
         let mut ports = Ports::new(self.users.as_ref())?;
         let listen: OptionalPort = listen.as_str().parse().map_err(CliError::usage)?;
         let node_port = listen.port.unwrap_or(DEFAULT_PORT);
@@ -130,11 +138,11 @@ impl GatewayFlags {
         // Next to a node on a very high or low port, the moved port may not exist.
         ports.redis = match &self.redis {
             Some(port) => port.bind(redis_port.try_into().unwrap_or(DEFAULT_REDIS_PORT))?,
-            None => ports.bind_default("Redis", &listen.host, redis_port),
+            None => Some(bind_default("Redis", &listen.host, redis_port)?),
         };
         ports.http = match &self.http {
             Some(port) => port.bind(http_port.try_into().unwrap_or(DEFAULT_HTTP_PORT))?,
-            None => ports.bind_default("HTTP", &listen.host, http_port),
+            None => Some(bind_default("HTTP", &listen.host, http_port)?),
         };
         ports.http_host = self.http.as_ref().map_or(listen.host, Port::host);
         Ok(ports)
@@ -154,6 +162,10 @@ impl GatewayFlags {
 impl MonitorFlags {
     /// Opens the port, if one is asked for.
     pub(crate) fn bind(&self) -> Result<Ports, CliError> {
+        if self.users.is_some() {
+            security::check_own_port_is_closed()?;
+        }
+
         let http = match &self.http {
             Some(port) => port.bind(DEFAULT_HTTP_PORT)?,
             None => None,
@@ -172,13 +184,45 @@ fn moved_port(default: u16, node_port: u16) -> i32 {
     }
 }
 
-fn describe_missing(protocol: &str, addr: &str, error: &io::Error) -> String {
-    let cause = match error.kind() {
-        io::ErrorKind::AddrInUse => format!("clients of {addr} reach another program"),
-        _ => format!("it cannot listen on {addr} ({error})"),
-    };
-    let flag = protocol.to_lowercase();
-    format!("runs without {protocol}: {cause}, so give --{flag} a free address, or `off`")
+/// Opens the default port of `protocol`. A node that ran without it would leave its clients to another program.
+fn bind_default(protocol: &str, host: &str, port: i32) -> Result<TcpListener, CliError> {
+    let addr = Addr::from(format!("{host}:{port}"));
+    // A client that is given no host tries both addresses of `localhost`.
+    let is_local = ["127.0.0.1", "[::1]", "localhost", "0.0.0.0", "[::]"].contains(&host);
+    let localhost = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+
+    bind_alone(&addr, if is_local { &localhost } else { &[] }).map_err(|error| {
+        let cause = match error.kind() {
+            io::ErrorKind::AddrInUse => {
+                "another program has that port, and would get the requests".to_owned()
+            }
+            _ => error.to_string(),
+        };
+        let flag = protocol.to_lowercase();
+        let hint = format!("give --{flag} a free address, or `off`");
+        CliError::new(
+            Exit::Environment,
+            format!("cannot serve {protocol} on {addr}: {cause}: {hint}"),
+        )
+    })
+}
+
+/// Listens on `addr`, unless another program accepts connections there, or on that port of `other_ips`.
+///
+/// Binding alone does not show that. macOS lets a program bind 127.0.0.1 beside another one that has 0.0.0.0,
+/// and so take over its local clients.
+fn bind_alone(addr: &Addr, other_ips: &[IpAddr]) -> io::Result<TcpListener> {
+    for own in addr.as_str().to_socket_addrs()?.filter(|own| own.port() != 0) {
+        for ip in other_ips.iter().copied().chain([own.ip()]) {
+            let target = SocketAddr::new(ip, own.port());
+            // Linux may give the connection that very port as its own end, and so connect it to itself.
+            let stream = TcpStream::connect_timeout(&target, PROBE_TIMEOUT);
+            if stream.is_ok_and(|stream| stream.local_addr().ok() != stream.peer_addr().ok()) {
+                return Err(io::ErrorKind::AddrInUse.into());
+            }
+        }
+    }
+    TcpListener::bind(addr.as_str())
 }
 
 impl Ports {
@@ -191,26 +235,7 @@ impl Ports {
             None if security::certificates().is_some() => Users::nobody(),
             None => Users::everybody(),
         };
-        Ok(Self {
-            redis: None,
-            http: None,
-            http_host: String::new(),
-            users,
-            memory: None,
-            remarks: Vec::new(),
-        })
-    }
-
-    /// Opens the default port of `protocol`. If that fails, adds a remark.
-    fn bind_default(&mut self, protocol: &str, host: &str, port: i32) -> Option<TcpListener> {
-        let addr = format!("{host}:{port}");
-        match TcpListener::bind(&addr) {
-            Ok(listener) => Some(listener),
-            Err(error) => {
-                self.remarks.push(describe_missing(protocol, &addr, &error));
-                None
-            }
-        }
+        Ok(Self { redis: None, http: None, http_host: String::new(), users, memory: None })
     }
 
     /// Starts the gateway, if it has a port, and says where it is. It serves the keys of `store`,
@@ -220,11 +245,8 @@ impl Ports {
         store: Option<Store>,
         monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
-        let Self { redis, http, http_host, users, memory, remarks } = self;
+        let Self { redis, http, http_host, users, memory } = self;
         let certificates = security::server_certificates();
-        for remark in &remarks {
-            eprintln!("this process {remark}");
-        }
         if redis.is_none() && http.is_none() {
             return Ok(None);
         }

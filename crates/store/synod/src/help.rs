@@ -10,7 +10,7 @@ const MAX_WIDTH: usize = 100;
 
 /// The headings of the list of commands, each with its commands.
 const GROUPS: [(&str, &str); 6] = [
-    ("Run", "start serve"),
+    ("Run", "start init serve"),
     ("Keys", "put get delete append cas mget mset scan expire ttl watch txn load lock shell"),
     ("Operate", "node shard backup restore finalize-upgrade cert user"),
     ("Inspect", "status wal"),

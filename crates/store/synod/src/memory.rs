@@ -47,7 +47,7 @@ impl MemoryFlag {
 /// the container's limit, which an operator can change at any time.
 pub(crate) fn limit_up_to(max_bytes: u64) -> MemoryLimit {
     let bytes = cached(LIMIT_INTERVAL, system_bytes().min(max_bytes), move || {
-        Some(container_bytes()?.min(max_bytes))
+        Some(read_limit()?.min(max_bytes))
     });
 
     let mut system = System::new().ok();
@@ -89,7 +89,17 @@ fn cached(
 
 /// Returns the memory of this process's container or machine, or `u64::MAX` if it is unknown.
 pub(crate) fn system_bytes() -> u64 {
-    container_bytes().or_else(machine_bytes).unwrap_or(u64::MAX)
+    read_limit().unwrap_or(u64::MAX)
+}
+
+/// Returns the memory of this process's container or, if that has no limit, of its machine.
+///
+/// No limit looks like a failed reading. So the container is asked again once a reading has succeeded.
+fn read_limit() -> Option<u64> {
+    container_bytes().or_else(|| {
+        let machine = machine_bytes()?;
+        Some(container_bytes().unwrap_or(machine))
+    })
 }
 
 /// Returns the limit of this process's control group, which is at most the memory of the machine.

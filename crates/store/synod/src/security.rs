@@ -37,7 +37,7 @@ pub(crate) fn insecure_flag() -> Arg {
         .action(ArgAction::SetTrue)
         .value_parser(FalseyValueParser::new())
         .help_heading("General")
-        .help("Listen on a public address without --certs, open to all")
+        .help("Leave the node's port open to all without --certs, on a public address or beside --users")
 }
 
 /// Loads the certificates that the command of `matches` needs.
@@ -131,6 +131,19 @@ pub(crate) fn check_listen(addr: &Addr) -> Result<(), CliError> {
     }
     WARNING.call_once(|| eprintln!("warning: with --insecure, {danger}"));
     Ok(())
+}
+
+/// Fails unless `--certs` or `--insecure` is given. A node with `--users` needs one, because its own port
+/// asks for no password.
+pub(crate) fn check_own_port_is_closed() -> Result<(), CliError> {
+    if SECURITY.get().is_some_and(|security| security.is_insecure) || certificates().is_some() {
+        return Ok(());
+    }
+    Err(CliError::usage(
+        "--users guards only Redis and HTTP, and every account of this machine could use all keys \
+         through the node's own port: add --certs (see `synod cert --help`) or, if you trust them, \
+         --insecure",
+    ))
 }
 
 /// Fails if `own` is a loopback address while one of `others` is on another machine.

@@ -1,12 +1,15 @@
-//! Runs the command of `synod lock with` so that it cannot outlive that process.
+//! Runs the command of `synod lock with` so that it outlives neither that process nor its lease.
 //!
 //! A process cannot react to SIGKILL. So `lock with` starts a second copy of the program, the
 //! *supervisor*, which starts the command and reads requests from a pipe. When the pipe closes, the
 //! supervisor kills the command and all its descendants. If the supervisor dies instead, `lock
-//! with` kills them.
+//! with` kills them. Nor can a paused process react, so the supervisor also kills them at the latest
+//! deadline that it was told.
 //!
 //! All stay in the caller's process group, so the command can use the terminal. Descendants are
 //! found in `/proc`, which needs Linux. Elsewhere only the command itself is stopped.
+
+mod request;
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +21,7 @@ use std::{
         unix::process::{CommandExt, ExitStatusExt},
     },
     path::PathBuf,
+    pin::pin,
     process::{Child, Command},
     task::Poll,
     time::Duration,
@@ -26,18 +30,17 @@ use std::{
 use anyhow::Context;
 use futures_util::FutureExt;
 use rustix::{
-    io::{FdFlags, fcntl_setfd},
+    io::{FdFlags, fcntl_setfd, ioctl_fionbio},
     process::{Pid, Signal, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, kill_process, wait},
 };
 use tokio::{
-    io::AsyncReadExt,
-    net::unix::pipe,
     runtime::Builder,
     signal::unix::{self, SignalKind, signal},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::error::CliError;
+use request::{Request, Requests, Stop};
 
 /// The program name under which the binary acts as the supervisor. It does not contain `synod`, so
 /// that killing processes by that name leaves the supervisor to stop the command.
@@ -47,9 +50,8 @@ const FORWARDED: [Signal; 7] = {
     use Signal as S;
     [S::HUP, S::INT, S::QUIT, S::TERM, S::USR1, S::USR2, S::ALARM]
 };
-/// The request to send SIGTERM to the command and all its descendants. Any other byte is the
-/// number of a signal for the command alone.
-const TERMINATE_ALL: u8 = 0;
+/// The time after which the supervisor says that it waits for the processes that a command has left.
+const LEFTOVER_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The time between SIGTERM and SIGKILL for the processes that a signalled command leaves behind.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(5);
 /// The interval at which signalled processes are checked for their end.
@@ -118,20 +120,43 @@ pub(crate) fn exit_code_for(signal: i32) -> i32 {
     128 + signal
 }
 
+/// What becomes of the processes that a command leaves behind when it ends by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leftovers {
+    /// They count as the command, until they have ended too.
+    Await,
+    /// They run on unsupervised.
+    Ignore,
+}
+
 /// A command that runs under a supervisor. Dropping this kills the command.
 pub(crate) struct SupervisedCommand {
     supervisor: Child,
     requests: Option<PipeWriter>,
     child_exits: unix::Signal,
     descendants: Descendants,
+    /// The latest deadline that the supervisor was told.
+    deadline: Instant,
 }
 
 impl SupervisedCommand {
-    /// Starts `command`, which is a program and its arguments, with these additional variables.
-    pub(crate) fn start(command: &[String], variables: &[(&str, String)]) -> io::Result<Self> {
+    /// Starts `command`, which is a program and its arguments, with these additional variables. It is
+    /// killed at `deadline`, unless that is [moved](Self::set_deadline).
+    pub(crate) fn start(
+        command: &[String],
+        variables: &[(&str, String)],
+        deadline: Instant,
+        leftovers: Leftovers,
+    ) -> io::Result<Self> {
         let child_exits = signal(SignalKind::child())?;
         let descendants = Descendants::track()?;
-        let (reader, requests) = io::pipe()?;
+        let (reader, mut requests) = io::pipe()?;
+        requests.write_all(&Request::deadline(deadline).encode())?;
+        if leftovers == Leftovers::Ignore {
+            requests.write_all(&Request::IgnoreLeftovers.encode())?;
+        }
+        // A paused supervisor must not block this process.
+        ioctl_fionbio(&requests, true)?;
         // The supervisor inherits the pipe as an additional descriptor: the standard ones belong to
         // the command.
         fcntl_setfd(&reader, FdFlags::empty())?;
@@ -141,28 +166,37 @@ impl SupervisedCommand {
             .args(command)
             .envs(variables.iter().cloned())
             .spawn()?;
-        Ok(Self { supervisor, requests: Some(requests), child_exits, descendants })
+        Ok(Self { supervisor, requests: Some(requests), child_exits, descendants, deadline })
+    }
+
+    /// Moves the time at which the command and its descendants are killed.
+    pub(crate) fn set_deadline(&mut self, deadline: Instant) {
+        if std::mem::replace(&mut self.deadline, deadline) != deadline {
+            self.request(Request::deadline(deadline));
+        }
     }
 
     /// Passes a signal on to the command.
     pub(crate) fn forward(&mut self, signal: Signal) {
-        self.request(signal.as_raw() as u8);
+        self.request(Request::Stop(Stop::Forward(signal)));
     }
 
     /// Sends SIGTERM to the command and its descendants.
     pub(crate) fn terminate(&mut self) {
-        self.request(TERMINATE_ALL);
+        self.request(Request::Stop(Stop::TerminateAll));
     }
 
     /// Sends SIGKILL to the command and its descendants.
     pub(crate) fn kill(&mut self) {
         self.requests = None;
+        // The supervisor may be paused.
+        self.descendants.signal(Signal::KILL);
     }
 
-    fn request(&mut self, request: u8) {
+    fn request(&mut self, request: Request) {
         if let Some(requests) = &mut self.requests {
-            // This fails only if the supervisor has ended, which `wait` reports.
-            let _ = requests.write_all(&[request]);
+            // This fails only if the supervisor has ended, which `wait` reports, or has long been paused.
+            let _ = requests.write_all(&request.encode());
         }
     }
 
@@ -205,8 +239,10 @@ pub(crate) fn run_if_supervisor() -> Option<Result<i32, CliError>> {
 /// Runs `command`, obeys the requests of `lock with` until the command ends, and returns its exit
 /// code.
 async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError> {
-    let mut requests = pipe::Receiver::from_file(requests)?;
+    let mut requests = Requests::new(requests)?;
     let mut signals = Signals::new()?;
+    // Ctrl-Z stops the command, and must leave this process awake to kill it at the deadline.
+    let _stops = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     let mut child_exits = signal(SignalKind::child())?;
     let descendants = Descendants::track()?;
     let child =
@@ -214,53 +250,81 @@ async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError
     let pid = Pid::from_child(&child);
 
     let mut is_signalled = false;
-    let mut is_closed = false;
+    let mut is_killed = false;
     let status = loop {
-        let request = tokio::select! {
+        let stop = tokio::select! {
             biased;
-            request = requests.read_u8(), if !is_closed => request,
+            stop = requests.next_stop(), if !is_killed => stop,
             _ = child_exits.recv() => match reap(pid) {
                 Some(status) => break status,
                 None => continue,
             },
         };
         is_signalled = true;
-        match request {
-            Ok(TERMINATE_ALL) => {
+        match stop {
+            Stop::Forward(signal) => forward(signal, pid, &mut signals).await,
+            Stop::TerminateAll => {
                 // Without `/proc` no descendant is found, not even the command.
                 if !descendants.signal(Signal::TERM) {
                     let _ = kill_process(pid, Signal::TERM);
                 }
             }
-            Ok(number) => forward(number, pid, &mut signals).await,
-            // The pipe is closed: `lock with` has died, or wants the command killed.
-            Err(_) => {
-                is_closed = true;
+            Stop::KillAll => {
+                is_killed = true;
                 let _ = kill_process(pid, Signal::KILL);
                 descendants.kill().await;
             }
         }
     };
+    let code_for_signal = || exit_code_for(status.terminating_signal().unwrap_or_default());
+    let mut code = status.exit_status().unwrap_or_else(code_for_signal);
 
-    // A command that ends by itself may leave a daemon on purpose. A shell that is ended by a
-    // signal leaves the program that it was waiting for.
-    if is_signalled || status.signaled() || signals.next().now_or_never().is_some() {
+    // A command that ends by itself may leave work in the background, which needs the lock too. A shell
+    // that is ended by a signal leaves the program that it was waiting for.
+    if !is_signalled && !status.signaled() && signals.next().now_or_never().is_none() {
+        if requests.leftovers() == Leftovers::Ignore {
+            return Ok(code);
+        }
+        let stop = tokio::select! {
+            biased;
+            () = await_leftovers(&descendants, &mut child_exits) => return Ok(code),
+            stop = requests.next_stop() => stop,
+        };
+        is_killed = stop == Stop::KillAll;
+        code = exit_code_for(stop.signal().as_raw());
+    }
+
+    if !is_killed {
         descendants.signal(Signal::TERM);
         tokio::select! {
             _ = timeout(LEFTOVER_GRACE, descendants.wait()) => {}
-            // A closed pipe ends the grace period early.
-            () = async { while requests.read_u8().await.is_ok() {} } => {}
+            () = async { while requests.next_stop().await != Stop::KillAll {} } => {}
         }
-        descendants.kill().await;
     }
+    descendants.kill().await;
+    Ok(code)
+}
 
-    let code_for_signal = || exit_code_for(status.terminating_signal().unwrap_or_default());
-    Ok(status.exit_status().unwrap_or_else(code_for_signal))
+/// Waits until all descendants have ended. The last of them is a child of this process.
+async fn await_leftovers(descendants: &Descendants, child_exits: &mut unix::Signal) {
+    let mut all_ended = pin!(async {
+        // A process that ends during a pass over `/proc` can hide its children from that pass.
+        while !descendants.running().is_empty() || !descendants.running().is_empty() {
+            child_exits.recv().await;
+            while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+        }
+    });
+    if timeout(LEFTOVER_NOTICE_DELAY, &mut all_ended).await.is_err() {
+        eprintln!(
+            "synod: the command has ended, and the lock is held until the processes that it has left \
+             end too; for a daemon, use --leave-running"
+        );
+        all_ended.await;
+    }
 }
 
 /// Sends a signal to the command, unless the terminal has already done so.
-async fn forward(number: u8, command: Pid, signals: &mut Signals) {
-    let Some(signal) = Signal::from_named_raw(number.into()) else { return };
+async fn forward(signal: Signal, command: Pid, signals: &mut Signals) {
     // Ctrl-C and Ctrl-\ reach the whole process group, including this process. Many programs take
     // a second one as the order to skip their cleanup.
     let is_delivered = matches!(signal, Signal::INT | Signal::QUIT)

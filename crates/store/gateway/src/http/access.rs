@@ -14,7 +14,7 @@ use super::error::Error;
 use crate::{
     budget::Account,
     shared::{Endpoints, Shared},
-    users::{Login, Permissions, Role, Users},
+    users::{Keys, Login, Permissions, Role, Users},
 };
 
 /// The sender of an admitted request, and its way to the store.
@@ -55,15 +55,30 @@ impl Caller {
         permissions.ok_or_else(|| Error::new(StatusCode::UNAUTHORIZED, message))
     }
 
-    /// Checks that `key` is valid, and that the user now has `role` for all keys with that prefix.
-    pub(super) fn check(&self, role: Role, key: &[u8]) -> Result<(), Error> {
+    /// Returns the permissions of the user, if it now has `role`.
+    pub(super) fn require(&self, role: Role) -> Result<Arc<Permissions>, Error> {
         let permissions = self.permissions()?;
         if permissions.role < role {
-            return Err(forbidden("this user may only read: log in as one with the role write"));
+            let own = permissions.role;
+            return Err(forbidden(&format!(
+                "this user may only {own}: log in as one with the role {role}"
+            )));
         }
-        if !permissions.covers(key) {
-            let prefixes = permissions.prefixes.join("` or `");
-            return Err(forbidden(&format!("this user may only use keys under `{prefixes}`")));
+        Ok(permissions)
+    }
+
+    /// Checks that `key` is valid, and that the user now has `role` for all keys with that prefix.
+    pub(super) fn check(&self, role: Role, key: &[u8]) -> Result<(), Error> {
+        let permissions = self.require(role)?;
+        if let Keys::Under(prefixes) = &permissions.keys
+            && !permissions.covers(key)
+        {
+            return Err(forbidden(&match &prefixes[..] {
+                [] => {
+                    "this user has only empty prefixes, which match no key: see --users".to_owned()
+                }
+                _ => format!("this user may only use keys under `{}`", prefixes.join("` or `")),
+            }));
         }
         if key.len() > MAX_KEY {
             return Err(Error::bad_request(format!("a key may have at most {MAX_KEY} bytes")));

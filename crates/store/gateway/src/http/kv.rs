@@ -71,6 +71,7 @@ pub(super) async fn put(
     let key = input::path_argument(&uri);
     let [ttl] = input::query(&uri, ["ttl"])?;
     caller.check(Role::Write, &key)?;
+    check_is_whole_value(&headers)?;
     let expiry = match ttl {
         Some(ttl) => input::ttl(&ttl)?,
         None => Expiry::Never,
@@ -86,6 +87,22 @@ pub(super) async fn put(
         return Err(Error::lost_result());
     };
     Ok((etag(version), Json(json::entry(key, None, Some(version), None))).into_response())
+}
+
+/// Fails if the body of a `PUT` is a part of the value or an encoding of it (RFC 9110, 14.5 and 8.4). The
+/// store keeps no headers, so a later `GET` would return that body as the value.
+fn check_is_whole_value(headers: &HeaderMap) -> Result<(), Error> {
+    if headers.contains_key(header::CONTENT_RANGE) {
+        return Err(Error::bad_request(
+            "not applied: a PUT replaces the whole value: send all of it, without Content-Range",
+        ));
+    }
+    let encodings = headers.get_all(header::CONTENT_ENCODING);
+    if encodings.iter().any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
+        let message = "not applied: the body is stored as it is: send it without Content-Encoding";
+        return Err(Error::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+    }
+    Ok(())
 }
 
 /// Answers `DELETE /v1/kv/KEY`.

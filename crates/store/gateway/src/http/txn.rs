@@ -222,6 +222,7 @@ pub(super) async fn outcome(
     let handle = input::path_argument(&uri);
     let [] = input::query(&uri, [])?;
     let handle: TxnHandle = String::from_utf8_lossy(&handle).parse().map_err(Error::bad_request)?;
+    caller.require(Role::Read)?;
     let should_resolve = method == Method::POST;
     if should_resolve {
         // A handle can be guessed, and does not tell which keys its transaction has.

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{
     Extension,
-    body::Body,
+    body::{Body, to_bytes},
     extract::State,
     http::{HeaderMap, Uri},
     response::{IntoResponse, Response},
@@ -73,6 +73,20 @@ pub(super) async fn start(
     let chunks = events.map(move |event| Ok::<_, !>(account.charged(event.into())));
     let body = Body::from_stream(chunks);
     Ok((HEADERS, Extension(Endless), body).into_response())
+}
+
+/// Returns whether a request with these `headers` comes from an `EventSource`.
+pub(super) fn is_event_source(headers: &HeaderMap) -> bool {
+    headers.get("accept").is_some_and(|accept| accept == "text/event-stream")
+}
+
+/// Returns what an `EventSource` gets in place of `refusal`, a 503. Any status but 200 would end it for good,
+/// while it connects again after a stream has ended. The stream has no event, so its latest id stays.
+pub(super) async fn ask_to_reconnect(refusal: Response) -> Response {
+    let cause = to_bytes(refusal.into_body(), usize::MAX).await.expect("the body is in memory");
+    let text =
+        format!("retry: {}\n: {}\n", RETRY_DELAY.as_millis(), String::from_utf8_lossy(&cause));
+    (HEADERS, text).into_response()
 }
 
 /// The state of one watch.

@@ -56,6 +56,9 @@ pub fn report(report: &Report) -> String {
         details["cluster_version"] = json!(versions.cluster);
         details["ready_version"] = json!(versions.ready);
     }
+    if let Some(left) = report.lock_grace_period {
+        details["lock_grace_seconds"] = json!(left.as_secs());
+    }
     lines(rows, details, report)
 }
 

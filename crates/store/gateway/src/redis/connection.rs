@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     reply::{Reply, Resp, err},
     request::{Decoder, Request},
-    session::{MAX_BATCH, Session},
+    session::{MAX_BATCH, Place, Session},
 };
 use crate::{
     budget::Account,
@@ -34,6 +34,8 @@ const MIN_UNSENT_BYTES: usize = 64 << 10;
 const CHUNK_BYTES: usize = 16 << 10;
 /// The bytes that are read at a time from a client that has not logged in.
 const ANONYMOUS_READ_BYTES: usize = 512;
+/// The most chunks that are read to find out whether a client has closed its connection.
+const MAX_CHUNKS_AHEAD: usize = 64;
 /// The time that a client has to log in, and to take its replies when the gateway closes.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -102,7 +104,7 @@ impl Connection {
         let mut charge = account.charge(0);
         // The bytes that the previous round has read, or has made as replies.
         let mut handled_bytes = 0;
-        while !(shutdown.is_cancelled() || (self.session.is_closing && self.is_flushed)) {
+        while !(self.session.is_closing && self.is_flushed) {
             let login_deadline = self.check_login(account);
             let is_logged_in = login_deadline.is_none();
 
@@ -117,15 +119,29 @@ impl Connection {
             }
             handled_bytes = 0;
 
+            if self.session.pipeline().renew() && !self.is_flushed {
+                // If the socket takes nothing, the client has earlier replies to read.
+                self.is_flushed =
+                    self.output.write(&mut writer).now_or_never().unwrap_or(Ok(false))?;
+                continue;
+            }
             if let Some(reply_bytes) = self.step().await {
+                if self.session.pipeline().may_be_repeated() && self.input.has_closed(&mut reader) {
+                    self.session.pipeline().note_repeated();
+                }
                 handled_bytes = reply_bytes;
                 continue;
+            }
+            if self.is_flushed && !self.input.has_more {
+                self.session.pipeline().end();
             }
 
             // No request can run, so the connection writes or reads. A client that has not logged
             // in must take its replies before it sends more, so it cannot make the gateway hold
             // much.
             let may_read = !self.input.has_ended && (is_logged_in || self.is_flushed);
+            // A shutdown waits for the rest of a pipeline, or its library would repeat all of it.
+            let may_read = may_read && (self.input.has_more || !shutdown.is_cancelled());
             let max_bytes = if is_logged_in { CHUNK_BYTES } else { ANONYMOUS_READ_BYTES };
             let login_timeout = async {
                 // This last branch is polled only if the connection has to wait for its client.
@@ -205,11 +221,13 @@ impl Connection {
             // and so would not send that command to another node.
             self.session.is_closing = true;
         } else if !self.input.pending.is_empty() {
+            let place =
+                Place { may_be_first: self.is_flushed, has_more: self.input.has_undecoded() };
             self.is_flushed = false;
             if let Some(anonymous) = &mut self.anonymous {
                 anonymous.commands += 1;
             }
-            Box::pin(self.session.step(&mut self.input.pending, &mut replies)).await;
+            Box::pin(self.session.step(&mut self.input.pending, place, &mut replies)).await;
             self.output.push(&replies);
         } else if let Some(error) = self.input.error.clone() {
             self.close_with(&error);
@@ -293,6 +311,25 @@ impl Input {
             self.bytes.0.pop_front_if(|chunk| chunk.is_empty());
         }
         consumed
+    }
+
+    /// Returns whether the client has begun to send further requests than the pending ones.
+    fn has_undecoded(&self) -> bool {
+        self.has_more
+            || self.bytes.0.iter().any(|chunk| !chunk.is_empty())
+            || self.decoder.is_inside_request()
+    }
+
+    /// Reads what has arrived, and returns whether the client has closed the connection after that.
+    fn has_closed(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> bool {
+        for _ in 0..MAX_CHUNKS_AHEAD {
+            match self.bytes.read(reader, CHUNK_BYTES).now_or_never() {
+                Some(Ok(1..)) => {}
+                Some(Ok(0) | Err(_)) => return true,
+                None => break,
+            }
+        }
+        false
     }
 
     fn memory(&self) -> usize {

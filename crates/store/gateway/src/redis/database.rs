@@ -36,6 +36,12 @@ impl Database {
     /// Returns the key under which the store keeps `key` of this database.
     pub(super) fn stored_key(self, key: &Bytes) -> Result<Bytes, Reply> {
         let stored = match self.0 {
+            0 if Self::of(key).0 != self => {
+                return Err(err(
+                    "a key that begins with the bytes FF 64 01 to FF 64 0F would lie in another \
+                     database: put a prefix before binary keys, or SELECT another database",
+                ));
+            }
             0 => key.clone(),
             number => [&MARK[..], &[number], key].concat().into(),
         };

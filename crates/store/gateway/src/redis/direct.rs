@@ -222,7 +222,7 @@ mod tests {
     /// Any further operation has deleted its key.
     fn reply_without_first_result(line: &'static str) -> Reply {
         let args: Vec<Bytes> = line.split(' ').map(Bytes::from).collect();
-        let user = Permissions { role: Role::Write, prefixes: Vec::new(), scripts: false };
+        let user = Permissions { role: Role::Write, keys: crate::users::Keys::All, scripts: false };
         let spec = table::lookup(&args, &user).unwrap();
         let command = Command::parse(spec, &args, Database::default());
         let mut batch = Batch::default();

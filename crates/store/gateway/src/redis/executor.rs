@@ -5,11 +5,14 @@
 //!
 //! A write that needs a group which is down cannot be resolved. Then only the commands on its keys are
 //! refused: after `SET a 1` has timed out in group 1, `SET b 2` still succeeds in group 2.
+//!
+//! At its [`Deadline`] a write is answered even if the store's client is still working on it.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use datastore::Timestamp;
+use tokio::task::JoinHandle;
 use txn2pc::{
     AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, TxnHandle,
 };
@@ -17,6 +20,7 @@ use txn2pc::{
 use super::{
     client::Context,
     direct::Batch,
+    pipeline::{Deadline, RETRY_TIME},
     queue::{Block, Failure, Job, Step, is_refused_for_content},
     reply::{MAX_REPLY_BYTES, Reply, err},
     request::ARGUMENT_MEMORY,
@@ -29,6 +33,14 @@ pub(super) struct Executor {
     pub(super) account: Arc<Account>,
     /// The writes whose outcomes are unknown. The gateway's budget of memory bounds them.
     unresolved: Vec<UnknownWrite>,
+    late: Option<LateWrite>,
+}
+
+/// A write that was answered at its deadline, and is still running. No later command runs before it has ended.
+struct LateWrite {
+    /// Returns the write's error, if it has one.
+    task: JoinHandle<Option<Error>>,
+    keys: Vec<Bytes>,
 }
 
 /// A transaction that has timed out, with the keys that it may write. Of a script, these are its `KEYS`.
@@ -50,7 +62,7 @@ impl UnknownWrite {
 
 impl Executor {
     pub(super) fn new(context: Arc<Context>, account: Arc<Account>) -> Self {
-        Self { context, account, unresolved: Vec::new() }
+        Self { context, account, unresolved: Vec::new(), late: None }
     }
 
     /// Runs the first blocks of `job` as one transaction. Returns for each what
@@ -58,7 +70,7 @@ impl Executor {
     ///
     /// Returns nothing if several blocks were not applied, and an outage has become known meanwhile.
     /// The caller runs them again, and then only those fail that need the group which is down.
-    pub(super) async fn run(&mut self, mut job: Job) -> Vec<Reply> {
+    pub(super) async fn run(&mut self, mut job: Job, deadline: Deadline) -> Vec<Reply> {
         let was_a_group_down = self.account.outages().is_a_group_down();
         if was_a_group_down || !self.unresolved.is_empty() {
             // A block that may be refused runs alone, or the rest of its pipeline would fail with it.
@@ -68,9 +80,9 @@ impl Executor {
         }
 
         let count = job.blocks.len();
-        let result = match self.run_in_direct_form(&job).await {
+        let result = match self.run_in_direct_form(&job, deadline).await {
             Ok(Some(replies)) => Ok(replies),
-            Ok(None) => Box::pin(self.run_in_general_form(job)).await,
+            Ok(None) => Box::pin(self.run_in_general_form(job, deadline)).await,
             Err(error) => Err(error),
         };
         let replies = result.unwrap_or_else(|error| vec![error; count]);
@@ -83,7 +95,11 @@ impl Executor {
     }
 
     /// Returns `None` if the job needs the general form, and nothing is applied.
-    async fn run_in_direct_form(&mut self, job: &Job) -> Result<Option<Vec<Reply>>, Reply> {
+    async fn run_in_direct_form(
+        &mut self,
+        job: &Job,
+        deadline: Deadline,
+    ) -> Result<Option<Vec<Reply>>, Reply> {
         let mut batch = Batch::default();
         let mut commands = Vec::new();
         for (key, version) in &job.watched {
@@ -96,11 +112,12 @@ impl Executor {
             }
         }
 
-        let Some(results) = self.run_direct(&batch.body).await? else { return Ok(None) };
+        let Some(results) = self.run_direct(&batch.body, deadline).await? else { return Ok(None) };
 
         // The writes have been applied, so a failure to get the time must not say "not applied".
         // Libraries raise the first error of a transaction, and the caller must not repeat this one.
-        let mut now = self.time_for(&batch, &results).await;
+        let now = deadline.limit(self.time_for(&batch, &results)).await;
+        let mut now = now.unwrap_or_else(|| Err(too_late()));
         let has_multi = job.blocks.iter().any(|block| block.len() > 1);
         if now.is_err() && has_multi && batch.body.ops.iter().any(|(_, op)| !op.is_read_only()) {
             now = Err(Reply::Error("UNKNOWN applied, but the group's time is not known".into()));
@@ -115,8 +132,12 @@ impl Executor {
     }
 
     /// Runs the job in a queue, and returns the replies of those of its blocks that have run.
-    async fn run_in_general_form(&mut self, job: Job) -> Result<Vec<Reply>, Reply> {
-        let client = self.client().await?;
+    async fn run_in_general_form(
+        &mut self,
+        job: Job,
+        deadline: Deadline,
+    ) -> Result<Vec<Reply>, Reply> {
+        let client = self.client(deadline).await?;
         self.check_keys(job.watched.keys())?;
         for block in &job.blocks {
             self.check_block(block)?;
@@ -126,7 +147,19 @@ impl Executor {
         // needed.
         let writes_of = |block: &Block| block.iter().flat_map(Step::writes).collect::<Vec<_>>();
         let mut writes: Vec<_> = job.blocks.iter().map(writes_of).collect();
-        let outcomes = self.context.queues.run(job, Arc::clone(&self.account), client).await;
+        let ticket = self.context.queues.add(job, Arc::clone(&self.account), client, deadline);
+        let Some(outcomes) = deadline.limit(ticket.outcomes()).await else {
+            if ticket.withdraw() {
+                return Err(too_late());
+            }
+            let error = async move {
+                ticket.outcomes().await.into_iter().find_map(|outcome| match outcome {
+                    Err(Failure::Store(error)) => Some(error),
+                    _ => None,
+                })
+            };
+            return Err(self.leave_running(error, writes.concat()));
+        };
         writes.truncate(outcomes.len());
 
         let replies = outcomes.into_iter().map(|outcome| match outcome {
@@ -141,38 +174,60 @@ impl Executor {
     pub(super) async fn run_direct(
         &mut self,
         body: &MiniTransaction,
+        deadline: Deadline,
     ) -> Result<Option<Vec<OpResult>>, Reply> {
         if body.keys().next().is_none() {
             return Ok(Some(Vec::new()));
         }
-        let client = self.client().await?;
+        let mut client = self.client(deadline).await?;
         self.check_transaction(body)?;
 
         let key_bytes: usize = body.keys().map(|key| key.len() + KEY_OVERHEAD).sum();
         let op_bytes: usize = body.ops.iter().map(|(_, op)| op.size()).sum();
         let read_count = body.ops.iter().filter(|(_, op)| op.is_read_only()).count();
-        let permit = self.account.store_permit(read_count, key_bytes + op_bytes).await?;
+        let permit = self.account.store_permit(read_count, key_bytes + op_bytes);
+        let permit = deadline.limit(permit).await.ok_or_else(too_late)??;
         // The outage may have been noticed during the wait for the permit.
         self.check_transaction(body)?;
+        if deadline.is_near() {
+            return Err(too_late());
+        }
+        if let Some(retry_time) = deadline.retry_time() {
+            client = client.with_timeout(RETRY_TIME);
+            client.timeout = retry_time;
+        }
 
+        let written = || body.ops.iter().filter(|(_, op)| !op.is_read_only()).map(|(key, _)| key);
         let is_read = body.compares.is_empty() && read_count == body.ops.len();
         let result = if is_read {
-            let reads = client.get_many(body.keys().cloned().collect()).await;
-            reads.map(|reads| reads.into_iter().map(OpResult::Read).collect())
+            let reads = deadline.limit(client.get_many(body.keys().cloned().collect())).await;
+            reads.ok_or_else(too_late)?.map(|reads| reads.into_iter().map(OpResult::Read).collect())
         } else {
             let body = body.clone();
-            permit.run(async move { client.txn(body).await }).await
+            let mut write = Box::pin(permit.run(async move { client.txn(body).await }));
+            let Some(result) = deadline.limit(&mut write).await else {
+                let error = async { write.await.err() };
+                return Err(self.leave_running(error, written().cloned().collect()));
+            };
+            result
         };
 
         match result {
             Ok(results) => Ok(Some(results)),
             Err(error) if is_refused_for_content(&error) => Ok(None),
             Err(error) if is_read => Err(not_applied(error)),
-            Err(error) => {
-                let writes = body.ops.iter().filter(|(_, op)| !op.is_read_only());
-                Err(self.write_failure(error, writes.map(|(key, _)| key)))
-            }
+            Err(error) => Err(self.write_failure(error, written())),
         }
+    }
+
+    /// Lets a write of `keys` run on after its deadline, and returns its reply.
+    fn leave_running(
+        &mut self,
+        error: impl Future<Output = Option<Error>> + Send + 'static,
+        keys: Vec<Bytes>,
+    ) -> Reply {
+        self.late = Some(LateWrite { task: tokio::spawn(error), keys });
+        Reply::Error("UNKNOWN may have been applied: no answer before the timeout".to_owned())
     }
 
     /// Returns the group's time if the replies of `batch` depend on it, and otherwise 0.
@@ -188,7 +243,11 @@ impl Executor {
         }
         let _charge = self.account.charge(value_bytes);
 
-        self.client().await?.time(key).await.map_err(|error| not_applied(error.into()))
+        self.client(Deadline::NONE)
+            .await?
+            .time(key)
+            .await
+            .map_err(|error| not_applied(error.into()))
     }
 
     /// Fails if `block` is known to need a group that is down, or a key of an unresolved write.
@@ -229,25 +288,39 @@ impl Executor {
     }
 
     /// Returns the client, after resolving each earlier write that does not need a group which is down.
-    pub(super) async fn store(&mut self) -> Result<&datastore::Client, Reply> {
+    pub(super) async fn store(&mut self, deadline: Deadline) -> Result<&datastore::Client, Reply> {
+        if let Some(late) = &mut self.late {
+            let ended = deadline.limit(&mut late.task).await;
+            let ended = ended.ok_or_else(|| try_again("an earlier write is still running"))?;
+            let keys = std::mem::take(&mut late.keys);
+            self.late = None;
+            if let Ok(Some(error)) = ended {
+                self.write_failure(error, keys.iter());
+            }
+        }
+
         let store =
             self.context.shared.store.as_ref().ok_or_else(|| err("this server has no store"))?;
-        let client = store.client().await.map_err(|error| try_again(&error.to_string()))?;
+        let client = deadline.limit(store.client()).await.ok_or_else(too_late)?;
+        let client = client.map_err(|error| try_again(&error.to_string()))?;
 
         let outages = self.account.outages();
         let can_resolve =
             |write: &UnknownWrite| outages.check_shards(&write.handle.participants).is_ok();
         while let Some(index) = self.unresolved.iter().position(can_resolve) {
             let write = &self.unresolved[index];
-            client.transactions().resolve(&write.handle).await.map_err(|_| write.refusal())?;
+            let resolved = deadline.limit(client.transactions().resolve(&write.handle)).await;
+            if !matches!(resolved, Some(Ok(_))) {
+                return Err(write.refusal());
+            }
             self.unresolved.remove(index);
         }
         Ok(client.store())
     }
 
     /// Like [`store`](Self::store), for transactions.
-    async fn client(&mut self) -> Result<Client, Reply> {
-        Ok(self.store().await?.txn2pc().clone())
+    async fn client(&mut self, deadline: Deadline) -> Result<Client, Reply> {
+        Ok(self.store(deadline).await?.txn2pc().clone())
     }
 
     /// Returns the reply to a failed write of `keys`, and remembers the write if it may still take effect.
@@ -287,7 +360,12 @@ pub(super) fn not_applied(error: Error) -> Reply {
     }
 }
 
-fn is_try_again(reply: &Reply) -> bool {
+/// Returns the reply to a request that has reached its deadline, and has written nothing.
+pub(super) fn too_late() -> Reply {
+    try_again("the store or this node is too slow to answer before a library would give up")
+}
+
+pub(super) fn is_try_again(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(error) if error.starts_with("TRYAGAIN"))
 }
 

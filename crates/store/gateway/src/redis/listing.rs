@@ -18,7 +18,11 @@ use super::{
     reply::{ITEM_OVERHEAD, MAX_REPLY_BYTES, Reply, err, syntax_error},
     request::{ARGUMENT_MEMORY, integer_arg, option},
 };
-use crate::{budget::Account, mutex::lock, users::Permissions};
+use crate::{
+    budget::Account,
+    mutex::lock,
+    users::{Keys, Permissions},
+};
 
 /// The number of `SCAN` cursors that a gateway remembers.
 const MAX_CURSORS: usize = 16_384;
@@ -146,8 +150,11 @@ impl Listing {
         if !wants_strings {
             pages.rest.clear();
         }
-        // With an unknown cursor the listing begins again. `SCAN` may repeat keys.
-        if let Some(next_key) = cursors.next_key(cursor) {
+        if cursor != 0 {
+            let next_key = cursors.next_key(cursor).ok_or_else(|| {
+                err("invalid cursor: it is of another node, or this one has forgotten it; begin \
+                     again with 0, and keep to one connection")
+            })?;
             for range in &mut pages.rest {
                 if range.start < next_key {
                     range.start = next_key.clone();
@@ -214,12 +221,13 @@ impl Listing {
     /// `wanted`.
     fn prefixes_to_read(&self, wanted: Bytes) -> Vec<Bytes> {
         // A listing of all databases reads the whole store, and each page is filtered.
+        let Keys::Under(own) = &self.user.keys else { return vec![wanted] };
         if self.db.is_none() || self.user.covers(&wanted) {
             return vec![wanted];
         }
 
         // Only the user's own ranges are read, or a cursor would reveal whether other keys exist.
-        let own = self.user.prefixes.iter().map(|prefix| Bytes::from(prefix.clone()));
+        let own = own.iter().map(|prefix| Bytes::from(prefix.clone()));
         let mut prefixes: Vec<_> = own.filter(|prefix| prefix.starts_with(&wanted)).collect();
         prefixes.sort();
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));

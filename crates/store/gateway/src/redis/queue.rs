@@ -21,6 +21,7 @@ use txn2pc::{Client, Error, Txn};
 
 use super::{
     command::Command,
+    pipeline::{Deadline, RETRY_TIME},
     reply::Reply,
     script::{self, Scripts},
     transaction::{ReadMode, Transaction},
@@ -85,7 +86,31 @@ struct Waiter {
     job: Job,
     account: Arc<Account>,
     since: Instant,
+    deadline: Deadline,
     outcomes: SetOnce<Outcomes>,
+}
+
+/// A connection's hold on its job. A job whose ticket is dropped begins no further attempt.
+pub(super) struct Ticket {
+    queue: Arc<Queue>,
+    waiter: Arc<Waiter>,
+}
+
+impl Ticket {
+    pub(super) async fn outcomes(&self) -> Outcomes {
+        self.waiter.outcomes.wait().await.clone()
+    }
+
+    /// Takes the job out of its queue. Returns false, and does nothing, if it is part of the running
+    /// transaction.
+    pub(super) fn withdraw(&self) -> bool {
+        let mut state = lock(&self.queue.state);
+        if state.attempt.members.iter().any(|member| Arc::ptr_eq(&member.waiter, &self.waiter)) {
+            return false;
+        }
+        state.waiters.retain(|waiter| waiter.as_ptr() != Arc::as_ptr(&self.waiter));
+        true
+    }
 }
 
 /// One block of a transaction.
@@ -114,26 +139,31 @@ struct QueueName {
 }
 
 impl Queues {
-    /// Adds `job` to a queue for one of its keys, or to a new queue, and waits for its outcomes.
-    pub(super) async fn run(
+    /// Adds `job` to a queue for one of its keys, or to a new queue.
+    pub(super) fn add(
         self: &Arc<Self>,
         job: Job,
         account: Arc<Account>,
         client: Client,
-    ) -> Outcomes {
+        deadline: Deadline,
+    ) -> Ticket {
         // A job with `WATCH` runs alone: versions do not show the writes of the jobs before it.
         let count = if job.watched.is_empty() { MAX_QUEUE_KEYS } else { 0 };
         let keys = job.blocks.iter().flatten().flat_map(Step::reads).take(count);
         let names: Vec<_> = keys.map(|key| QueueName { user: account.user(), key }).collect();
-        let waiter =
-            Arc::new(Waiter { job, account, since: Instant::now(), outcomes: SetOnce::new() });
+        let waiter = Arc::new(Waiter {
+            job,
+            account,
+            since: Instant::now(),
+            deadline,
+            outcomes: SetOnce::new(),
+        });
 
         // All tasks are on one thread, so a queue cannot end between two of these statements.
         let found = names.iter().find_map(|name| lock(&self.0).get(name).cloned());
         let queue = found.unwrap_or_else(|| self.start_queue(names, client));
         lock(&queue.state).waiters.push_back(Arc::downgrade(&waiter));
-
-        waiter.outcomes.wait().await.clone()
+        Ticket { queue, waiter }
     }
 
     /// Adds a queue under `names`, with a task that runs its jobs and removes it once it is empty.
@@ -196,7 +226,7 @@ impl Queue {
         let waiters = &mut lock(&self.state).waiters;
         waiters.retain(|waiter| {
             let Some(waiter) = waiter.upgrade() else { return false };
-            if waiter.since.elapsed() > MAX_WAIT {
+            if waiter.since.elapsed() > MAX_WAIT || waiter.deadline.is_near() {
                 let busy = Err(Busy("commands on the same key").into());
                 let _ = waiter.outcomes.set(vec![busy; waiter.job.blocks.len()]);
             }
@@ -205,9 +235,20 @@ impl Queue {
         !waiters.is_empty()
     }
 
+    /// Returns the least time for retries that a job with a deadline has left.
+    fn retry_time(&self) -> Option<Duration> {
+        let state = lock(&self.state);
+        state.waiters.iter().filter_map(|waiter| waiter.upgrade()?.deadline.retry_time()).min()
+    }
+
     /// Runs the first blocks as one transaction, and answers their jobs.
     async fn run_transaction(&self) {
-        let result = self.client.run(|txn| self.attempt(txn)).await;
+        let mut client = self.client.clone();
+        if let Some(retry_time) = self.retry_time() {
+            client = client.with_timeout(RETRY_TIME);
+            client.timeout = retry_time;
+        }
+        let result = client.run(|txn| self.attempt(txn)).await;
 
         let mut state = lock(&self.state);
         let Attempt { chosen, members, permit, busy } = std::mem::take(&mut state.attempt);

@@ -108,6 +108,11 @@ impl Decoder {
         self.request.memory() + self.partial.capacity()
     }
 
+    /// Returns whether a part of a request has arrived.
+    pub(super) fn is_inside_request(&self) -> bool {
+        self.missing_args > 0 || !self.partial.is_empty()
+    }
+
     /// Takes the next line with its end. Returns `None` if the end has not arrived.
     fn read_line(
         &mut self,

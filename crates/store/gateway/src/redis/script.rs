@@ -31,8 +31,9 @@ const MAX_CACHE_BYTES: usize = 8 << 20;
 /// The bytes that are counted for each remembered script, besides its source.
 const CACHE_ENTRY_BYTES: usize = 256;
 /// The time that the scripts of one block may take together. Steps do not bound it: one instruction
-/// can copy megabytes, and a read can wait. It leaves a second of a command's timeout for the commit.
-pub(super) const MAX_DURATION: Duration = Duration::from_secs(4);
+/// can copy megabytes, and a read can wait. It leaves time for the commit before the
+/// [deadline](super::pipeline) of a write.
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(3);
 
 /// The scripts of a gateway.
 pub(super) struct Scripts {

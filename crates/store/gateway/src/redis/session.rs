@@ -14,9 +14,10 @@ use super::{
     client::{Client, Context, LatestCommand, no_login},
     command::{Command, value_too_large},
     database::Database,
-    executor::{Executor, not_applied},
+    executor::{Executor, is_try_again, not_applied, too_late},
     glob::Glob,
     listing::{self, Listing, PAGE_KEYS},
+    pipeline::{Deadline, Pipeline, forbid_repeat},
     queue::{Block, Job, Step, Watched},
     reply::{Reply, err, syntax_error},
     request::{ARGUMENT_MEMORY, MAX_REQUEST_BYTES, Request, option},
@@ -27,7 +28,7 @@ use crate::{
     budget::{Account, Charge},
     metrics::{Outcome, Protocol},
     mutex::lock,
-    users::{MAX_FAILED_LOGINS, Permissions, Role},
+    users::{Keys, MAX_FAILED_LOGINS, Permissions, Role},
 };
 
 /// The most pipelined requests that run as one transaction.
@@ -40,6 +41,7 @@ pub(super) struct Session {
     context: Arc<Context>,
     client: Client,
     executor: Executor,
+    pipeline: Pipeline,
     multi: Option<Multi>,
     watch: Watch,
     /// The most blocks in the next job. It shrinks while the store takes only a part of each.
@@ -48,6 +50,15 @@ pub(super) struct Session {
     early_replies: Charge,
     /// Whether the connection ends once its replies are sent.
     pub(super) is_closing: bool,
+}
+
+/// Where the pending requests stand in their pipeline.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    /// Whether all earlier requests are answered.
+    pub(super) may_be_first: bool,
+    /// Whether further requests are arriving.
+    pub(super) has_more: bool,
 }
 
 /// The commands since `MULTI`.
@@ -82,6 +93,7 @@ impl Session {
             context,
             client,
             executor,
+            pipeline: Pipeline::new(),
             multi: None,
             watch: Watch::default(),
             max_blocks: MAX_BATCH,
@@ -93,6 +105,10 @@ impl Session {
     /// Returns the memory of the queued commands and the watched keys, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.multi.as_ref().map_or(0, |multi| multi.memory) + self.watch.memory
+    }
+
+    pub(super) fn pipeline(&mut self) -> &mut Pipeline {
+        &mut self.pipeline
     }
 
     /// Returns whether the next command comes between `MULTI` and `EXEC`.
@@ -111,7 +127,12 @@ impl Session {
     }
 
     /// Executes the first request of `pending`, and those after it that can join it.
-    pub(super) async fn step(&mut self, pending: &mut VecDeque<Request>, output: &mut BytesMut) {
+    pub(super) async fn step(
+        &mut self,
+        pending: &mut VecDeque<Request>,
+        place: Place,
+        output: &mut BytesMut,
+    ) {
         let started_at = Instant::now();
         let mut replies = self.run_batch(pending.make_contiguous()).await;
         if replies.is_empty() {
@@ -119,8 +140,18 @@ impl Session {
         }
         self.early_replies.set(0);
 
+        let may_apply_rest = place.has_more
+            || pending.len() > replies.len()
+            || !replies.iter().all(|(_, reply)| is_try_again(reply));
+        if place.may_be_first && may_apply_rest {
+            forbid_repeat(&mut replies[0].1);
+        }
+
         let elapsed = started_at.elapsed();
         for (name, reply) in replies {
+            if matches!(outcome(&reply), Outcome::Unknown | Outcome::Unavailable) {
+                self.pipeline.note_failure();
+            }
             let request = pending.pop_front().expect("each reply has a request");
             self.client.latest = LatestCommand { name, wire_bytes: request.wire_bytes, started_at };
             self.context.shared.metrics.request(Protocol::Redis, name, outcome(&reply), elapsed);
@@ -175,7 +206,7 @@ impl Session {
 
         // A block without a reply stays pending and is prepared again. To waste less of that work,
         // the next job is only as long as the part of this job that has run.
-        let replies = self.executor.run(job).await;
+        let replies = self.executor.run(job, self.pipeline.deadline()).await;
         self.max_blocks = if replies.len() < block_specs.len() {
             replies.len().max(1)
         } else {
@@ -236,7 +267,8 @@ impl Session {
     fn user_for(&self, name: &str) -> Option<Arc<Permissions>> {
         let user = self.user();
         if user.is_none() && matches!(name, "auth" | "hello" | "quit" | "reset") {
-            let lowest = Permissions { role: Role::Read, prefixes: Vec::new(), scripts: false };
+            let lowest =
+                Permissions { role: Role::Monitor, keys: Keys::Under(Vec::new()), scripts: false };
             return Some(Arc::new(lowest));
         }
         user
@@ -311,7 +343,9 @@ impl Session {
             (_, None) => {
                 let step = self.prepare(spec, args, &user).await;
                 let job = Job { blocks: vec![vec![step]], ..Job::default() };
-                return Ok(only_reply(self.executor.run(job).await.remove(0)));
+                return Ok(only_reply(
+                    self.executor.run(job, self.pipeline.deadline()).await.remove(0),
+                ));
             }
         }
         Ok(Reply::OK)
@@ -332,6 +366,10 @@ impl Session {
         commands: &[(&Spec, impl AsRef<[Bytes]>)],
         user: &Arc<Permissions>,
     ) -> Result<Block, Reply> {
+        if commands.iter().any(|(spec, _)| spec.may_write()) {
+            self.pipeline.note_write();
+        }
+
         let mut block = Block::new();
         let mut bytes = 0;
         for (spec, args) in commands {
@@ -361,7 +399,9 @@ impl Session {
                 Err(error) => error,
             },
             _ if spec.name == "script|load" => {
-                match self.context.scripts.load(&args[2], &self.executor.account).await {
+                let load = self.context.scripts.load(&args[2], &self.executor.account);
+                match self.pipeline.deadline().limit(load).await.unwrap_or_else(|| Err(too_late()))
+                {
                     Ok(digest) => Reply::bulk(digest),
                     Err(error) => error,
                 }
@@ -376,8 +416,10 @@ impl Session {
         args: &[Bytes],
         user: Arc<Permissions>,
     ) -> Result<script::Call, Reply> {
-        let listing = self.listing(user).await?;
-        self.context.scripts.parse(args, listing, Arc::clone(&self.context.cursors)).await
+        let deadline = self.pipeline.deadline();
+        let listing = self.listing(user, deadline).await?;
+        let parse = self.context.scripts.parse(args, listing, Arc::clone(&self.context.cursors));
+        deadline.limit(parse).await.ok_or_else(too_late)?
     }
 
     /// Executes `EXEC`: runs the queued commands as one block, unless a watched key has changed.
@@ -402,7 +444,7 @@ impl Session {
         let reply = match self.prepare_block(&multi.queued, &user).await {
             Ok(block) => {
                 let job = Job { blocks: vec![block], watched: watch.keys, bytes: multi.bytes };
-                self.executor.run(job).await.remove(0)
+                self.executor.run(job, self.pipeline.deadline()).await.remove(0)
             }
             Err(error) => error,
         };
@@ -446,7 +488,8 @@ impl Session {
             for key in part {
                 body.ops.push((self.client.db.stored_key(key)?, Op::Get));
             }
-            let Some(results) = self.executor.run_direct(&body).await? else {
+            let Some(results) = self.executor.run_direct(&body, self.pipeline.deadline()).await?
+            else {
                 if part_length == 1 {
                     return Err(not_applied(txn2pc::Error::Contended));
                 }
@@ -467,8 +510,12 @@ impl Session {
         Ok(())
     }
 
-    async fn listing(&mut self, user: Arc<Permissions>) -> Result<Listing, Reply> {
-        let store = self.executor.store().await?.clone();
+    async fn listing(
+        &mut self,
+        user: Arc<Permissions>,
+        deadline: Deadline,
+    ) -> Result<Listing, Reply> {
+        let store = self.executor.store(deadline).await?.clone();
         let account = Arc::clone(&self.executor.account);
         Ok(Listing { store, user, account, db: Some(self.client.db), deadline: None })
     }
@@ -480,7 +527,7 @@ impl Session {
         args: &[Bytes],
         user: Arc<Permissions>,
     ) -> Result<Reply, Reply> {
-        let listing = self.listing(user).await?;
+        let listing = self.listing(user, Deadline::NONE).await?;
         match (name, &args[1..]) {
             ("flushdb" | "flushall", [mode]) if !matches!(&*option(mode), "sync" | "async") => {
                 Err(syntax_error())
@@ -500,7 +547,8 @@ impl Session {
         {
             let ops = keys.into_iter().map(|key| (key, Op::Delete)).collect();
             let body = MiniTransaction { compares: Vec::new(), ops };
-            let results = self.executor.run_direct(&body).await.map_err(unfinished_flush)?;
+            let results =
+                self.executor.run_direct(&body, Deadline::NONE).await.map_err(unfinished_flush)?;
             if results.is_none() {
                 return Err(unfinished_flush(err("the store has refused to delete a key")));
             }
@@ -586,7 +634,7 @@ fn outcome(reply: &Reply) -> Outcome {
     let Reply::Error(error) = reply else { return Outcome::Ok };
     match error.split(' ').next() {
         Some("UNKNOWN") => Outcome::Unknown,
-        Some("TRYAGAIN" | "OOM") => Outcome::Unavailable,
+        Some("TRYAGAIN" | "UNAVAILABLE" | "OOM") => Outcome::Unavailable,
         _ => Outcome::Refused,
     }
 }

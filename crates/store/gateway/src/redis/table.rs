@@ -60,7 +60,9 @@ const fn write(name: &'static str, arity: i64, keys: KeyPositions) -> Spec {
 }
 
 const fn other(name: &'static str, arity: i64, kind: Kind) -> Spec {
-    Spec { kind, ..read(name, arity, NONE) }
+    // A library must be able to log in, to set itself up and to ask for `INFO`.
+    let role = if matches!(kind, Kind::Connection) { Role::Monitor } else { Role::Read };
+    Spec { name, arity, kind, role, keys: NONE }
 }
 
 const fn admin(name: &'static str, arity: i64, kind: Kind) -> Spec {
@@ -254,9 +256,19 @@ impl Spec {
         args[positions].iter().step_by(step.max(1) as usize)
     }
 
+    /// Returns whether the command may write keys in a transaction.
+    pub(super) fn may_write(&self) -> bool {
+        match self.kind {
+            Kind::Data => self.role > Role::Read,
+            Kind::Script => !self.name.ends_with("_ro"),
+            Kind::Listing | Kind::Connection | Kind::Control => false,
+        }
+    }
+
     /// Checks that a user may call the command with `args`.
     pub(super) fn authorize(&self, args: &[Bytes], user: &Permissions) -> Result<(), Reply> {
-        if user.role < self.role {
+        // These two need no login at all.
+        if user.role < self.role && !matches!(self.name, "quit" | "reset") {
             let action = format!("run '{}', which needs the role {}", self.name, self.role);
             return Err(no_permission(&action));
         }

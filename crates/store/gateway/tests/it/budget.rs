@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use datastore::MAX_VALUE;
 use gateway::{
     Limits,
-    users::{Permissions, Role, Users},
+    users::{Keys, Permissions, Role, Users},
 };
 use net::TcpNetwork;
 use tokio::io::AsyncWriteExt;
@@ -84,7 +84,7 @@ async fn neither_anonymous_clients_nor_another_user_keep_a_user_out() {
     let cluster = Cluster::start().await;
     let path = cluster.dir.path().join("users");
     let [greedy, other] = ["greedy", "other"].map(|name| {
-        let permissions = Permissions { role: Role::Read, prefixes: Vec::new(), scripts: false };
+        let permissions = Permissions { role: Role::Read, keys: Keys::All, scripts: false };
         format!("auth {name} {}", save_user(&path, name, permissions))
     });
     let served = gateway(&cluster, Users::load(&path).unwrap());

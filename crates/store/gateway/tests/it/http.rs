@@ -47,6 +47,17 @@ async fn binary_keys_and_values_are_those_of_the_store() {
 }
 
 #[tokio::test]
+async fn put_of_a_part_or_an_encoding_is_refused() {
+    let (cluster, served, mut http) = start().await;
+    http.call("PUT /v1/kv/a", "whole").await.json(200);
+    for (header, status) in [("Content-Range: bytes 0-1/5", 400), ("Content-Encoding: gzip", 415)] {
+        let reply = Http::connect(served.http).await.call_with("PUT /v1/kv/a", header, "xy").await;
+        reply.assert_error(status, "not applied");
+    }
+    assert_eq!(cluster.client.get("a").await.unwrap().unwrap(), "whole");
+}
+
+#[tokio::test]
 async fn conditional_requests_compare_the_version() {
     let (_cluster, _served, mut http) = start().await;
     let get = "GET /v1/kv/a";

@@ -4,8 +4,10 @@
 // Helpers, without tests
 mod fixture;
 mod redis_client;
+mod site;
 
 mod budget;
 mod cut_off;
 mod http;
 mod redis;
+mod stock_clients;

@@ -217,19 +217,44 @@ async fn scan_finds_every_key_also_with_the_cursor_of_another_gateway() {
 
     let elsewhere = cluster.gateway(Users::everybody());
     let first = Redis::connect(elsewhere.redis).await.call("scan 0").await;
-    let mut cursor = first.split(' ').nth(1).unwrap()[1..].to_owned();
+    let foreign = &first.split(' ').nth(1).unwrap()[1..];
+    check(&mut redis, &format!("scan {foreign} => -ERR invalid cursor: it is of another node..."))
+        .await;
+
+    let mut cursor = "0".to_owned();
     let mut found = BTreeSet::new();
-    while cursor != "0" {
+    loop {
         assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
         let reply = redis.call(&format!("scan {cursor} match *s[a-e]r:?* count 70")).await;
         let mut strings =
             reply.split(' ').filter_map(|item| item.strip_prefix('$').map(str::to_owned));
         cursor = strings.next().unwrap();
         found.extend(strings);
+        if cursor == "0" {
+            break;
+        }
     }
 
     assert_eq!(found, keys);
     assert_eq!(redis.call("dbsize").await, ":501");
+}
+
+#[tokio::test]
+async fn key_of_database_0_cannot_lie_in_another_database() {
+    let (_cluster, _served, mut redis) = start().await;
+    check(
+        &mut redis,
+        r#"
+        set "\xff\x64\x01k" 1 => -ERR a key that begins with the bytes FF 64 01 ...
+        get "\xff\x64\x0fk" => -ERR a key that begins with the bytes FF 64 01 ...
+        mset "\xff\x64\x00k" 1 "\xff\x64\x10k" 1 "\xff\x64" 1 => +OK
+        dbsize => :3
+        select 1 => +OK
+        set "\xff\x64\x02k" 1 => +OK
+        copy "\xff\x64\x02k" "\xff\x64\x02k" db 0 => -ERR a key that begins with ...
+        dbsize => :1"#,
+    )
+    .await;
 }
 
 #[tokio::test]

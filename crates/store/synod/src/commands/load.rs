@@ -2,7 +2,9 @@
 //!
 //! A hash of the key chooses the client, and each client writes its batches in order, so the last
 //! line for a key wins. Every line is a put: after a failure the whole load can be repeated.
-//! `synod restore` writes in the same way.
+//! `synod restore` writes in the same way. The lines of `synod node export` are [merged](merge) instead.
+
+mod merge;
 
 use std::{
     fs::File,
@@ -15,9 +17,13 @@ use std::{
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use cluster::backup::{self, Put};
-use datastore::{MAX_KEY, MAX_VALUE, Restore, RestoreError};
+use datastore::{Entry, MAX_KEY, MAX_VALUE, Restore, RestoreError, Version};
 use serde_json::{Value, json};
-use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+    time::sleep,
+};
 
 use crate::{
     entries::bytes_from_json,
@@ -28,7 +34,10 @@ use crate::{
     service::Service,
     store::{Client, Need, StoreAddr},
 };
+use merge::{Counts, Exported};
 
+/// The field by which `synod node export` marks its lines.
+pub(crate) const ONLY_IF_NEWER: &str = "only_if_newer";
 const MAX_BATCH_LINES: usize = 256;
 /// The size limit for the keys and values of a batch. A larger line is sent on its own.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -133,11 +142,16 @@ type Batch = Vec<Put>;
 pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliError> {
     let start = Instant::now();
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
-    let layer = store_addr.client(flags.writers.client.timeout)?.layer().await?;
+    let mut client = store_addr.client(flags.writers.client.timeout)?;
+    let layer = client.layer().await?;
 
     let file = flags.file.clone();
     let input_format = flags.format;
-    let read = move |batches: &mut Batches| read_lines(&file, input_format, layer, batches);
+    let (sender, exported) = oneshot::channel();
+    let read = move |batches: &mut Batches| {
+        let _ = sender.send(read_lines(&file, input_format, layer, batches)?);
+        Ok(())
+    };
     let writers = flags.writers.connect(&store_addr)?;
     let written = write_all(writers, Duration::ZERO, read).await;
     let Written { count: lines, input } = written.map_err(|error| {
@@ -150,6 +164,24 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
         let exit = if exit == Exit::Environment && lines > 0 { Exit::Unknown } else { exit };
         let message = format!("{}: {message}; {lines} lines are loaded", flags.file.display());
         return Err(CliError::new(exit, message));
+    }
+
+    let exported = exported.await.expect("the input was read");
+    if !exported.is_empty() {
+        let store = client.require(Feature::Expiry).await?;
+        let Counts { written, kept, absent } = exported.merge(store.txn2pc()).await?;
+        // Standard output has the absent keys.
+        eprintln!(
+            "loaded {} lines, and kept {kept} keys that are as new in the store",
+            lines + written
+        );
+        if absent > 0 {
+            eprintln!(
+                "the {absent} printed keys were NOT loaded: the store lacks them, so they may have \
+                 been deleted; load those of these lines that you want"
+            );
+        }
+        return Ok(());
     }
 
     let seconds = start.elapsed().as_secs_f64();
@@ -257,13 +289,13 @@ async fn write_batches(
     Ok(lines)
 }
 
-/// Pushes the lines of `file`, up to the first invalid line.
+/// Pushes the lines of `file`, up to the first invalid line. Returns the exported ones instead.
 fn read_lines(
     file: &Path,
     input_format: InputFormat,
     layer: Service,
     batches: &mut Batches,
-) -> Result<(), CliError> {
+) -> Result<Exported, CliError> {
     let input: Box<dyn Read> = if file == Path::new("-") {
         Box::new(std::io::stdin())
     } else {
@@ -271,6 +303,7 @@ fn read_lines(
     };
     let (mut input, line_end) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
 
+    let mut exported = Exported::default();
     let mut line_number = 0_u64;
     loop {
         line_number += 1;
@@ -287,13 +320,20 @@ fn read_lines(
         }
 
         match &line[..] {
-            b"" => return Ok(()),
+            b"" => return Ok(exported),
             b"\n" => {}
             _ => {
-                let put = parse_line(line, input_format, layer).map_err(|error| {
-                    CliError::new(error.exit, format!("line {line_number}: {error}"))
-                })?;
-                batches.push(put)?;
+                let Line { put, exported_version } = parse_line(line, input_format, layer)
+                    .map_err(|error| {
+                        CliError::new(error.exit, format!("line {line_number}: {error}"))
+                    })?;
+                match exported_version {
+                    Some(version) => {
+                        let Put { key, value, deadline } = put;
+                        exported.add(key, Entry { value, version, deadline });
+                    }
+                    None => batches.push(put)?,
+                }
             }
         }
     }
@@ -342,27 +382,35 @@ fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, L
     Ok((BufReader::new(ahead).chain(input), line_end))
 }
 
+/// A line of the input.
+struct Line {
+    put: Put,
+    /// The key's version, if the line is written only over an older one.
+    exported_version: Option<Version>,
+}
+
 fn parse_line(
     mut line: Vec<u8>,
     input_format: InputFormat,
     layer: Service,
-) -> Result<Put, CliError> {
+) -> Result<Line, CliError> {
     check_size("line", &line, MAX_LINE_BYTES)?;
     line.pop_if(|last| *last == b'\n');
 
     let line = Bytes::from(line);
     let parsed = match input_format {
-        InputFormat::Tsv => parse_tsv(&line),
+        InputFormat::Tsv => parse_tsv(&line).map(|put| Line { put, exported_version: None }),
         InputFormat::Json => parse_json(&line),
     };
-    let put = parsed.map_err(CliError::usage)?;
+    let parsed = parsed.map_err(CliError::usage)?;
 
+    let put = &parsed.put;
     check_size("key", &put.key, MAX_KEY)?;
     check_size("value", &put.value, MAX_VALUE)?;
     if put.deadline.is_some() {
         Feature::Expiry.check(layer)?;
     }
-    Ok(put)
+    Ok(parsed)
 }
 
 fn check_size(part: &str, bytes: &[u8], limit: usize) -> Result<(), CliError> {
@@ -379,7 +427,7 @@ fn parse_tsv(line: &Bytes) -> Result<Put, &'static str> {
     Ok(Put { key: line.slice(..tab), value: line.slice(tab + 1..), deadline: None })
 }
 
-fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
+fn parse_json(line: &[u8]) -> Result<Line, &'static str> {
     let object: Value = serde_json::from_slice(line).unwrap_or_default();
     let field = |name: &str| bytes_from_json(object.get(name)?);
     let (Some(key), Some(value)) = (field("key"), field("value")) else {
@@ -394,7 +442,13 @@ fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
             Some(time.into())
         }
     };
-    Ok(Put { key, value, deadline })
+
+    let mut exported_version = None;
+    if object[ONLY_IF_NEWER] == true {
+        let version = object["version"].as_str().and_then(|text| text.parse().ok());
+        exported_version = Some(Version(version.ok_or("only_if_newer needs a version")?));
+    }
+    Ok(Line { put: Put { key, value, deadline }, exported_version })
 }
 
 pub(crate) const HELP: &str = "\
@@ -404,4 +458,7 @@ Examples:
 
 The last line for a key wins. If the load stops, repeat it: that is harmless as long as no other
 client writes these keys. A byte order mark is removed, and so are carriage returns if every line
-ends with one.";
+ends with one.
+
+A line of `synod node export` is written only over an older version of its key. If the store lacks
+the key, the line is printed instead.";

@@ -5,25 +5,34 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use futures_util::FutureExt;
+use humantime::format_duration;
 use lockmgr::{
-    Connections, Error, LockMode, LockSpec, LockView, LockerOptions, Session, TableView, Token,
+    Connections, Error, IN_GRACE_PERIOD, InvalidCommand, LockMode, LockSpec, LockView,
+    LockerOptions, Refusal, Session, TableView, Token, limits::MAX_DURATION,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
     store::{Need, StoreAddr},
-    supervisor::{Signals, SupervisedCommand, exit_code_for},
+    supervisor::{Leftovers, Signals, SupervisedCommand, exit_code_for},
 };
 
 /// The part of the lease that is left when the command gets SIGTERM. Renewals begin at two thirds.
 const TERMINATE_AT_LEASE_LEFT: f64 = 0.25;
 /// The part of the lease that is left when the command gets SIGKILL.
 const KILL_AT_LEASE_LEFT: f64 = 0.05;
+/// The part of the lease that is left when the supervisor kills the command unasked, because this process
+/// is paused.
+const DEADLINE_AT_LEASE_LEFT: f64 = 0.025;
+/// How often in a lease the supervisor is told of the latest renewal.
+const DEADLINES_PER_LEASE: u32 = 12;
+/// The time between two attempts to open a session at a service that was recovered.
+const GRACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments of `synod lock`.
 #[derive(Args)]
@@ -63,6 +72,9 @@ pub(crate) struct WithFlags {
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     #[arg(value_name = "DURATION")]
     wait: Duration,
+    /// Release the lock when the command ends, even if it leaves processes behind, such as a daemon.
+    #[arg(long)]
+    leave_running: bool,
     #[command(flatten)]
     client: ClientFlags,
     /// Run this command with these arguments.
@@ -187,16 +199,16 @@ async fn interruptible<T>(
 
 /// Runs `synod lock with`: opens a session, runs the command under the lock, and cleans up.
 async fn run_with(flags: &WithFlags, format: Format) -> Result<(), Failure> {
+    if flags.wait > MAX_DURATION {
+        return Err(Error::Refused(Refusal::Invalid(InvalidCommand::Duration)).into());
+    }
     let connections = connect(&flags.client).await?;
     // Without handlers, a signal would leave the lock requested until its lease expires.
     let mut signals = Signals::new()?;
-    let options =
-        LockerOptions { lock_delay: flags.lock_delay, ..LockerOptions::session(flags.lease) };
-    let seed = std::process::id().into();
-    let open = Session::open(connections, options, flags.client.timeout, seed);
-    let session = interruptible(signals.next(), open).await?;
+    let wait_end = Instant::now() + flags.wait;
+    let session = open_session(&connections, flags, wait_end, &mut signals).await?;
 
-    let outcome = run_locked(&session, flags, &mut signals).await;
+    let outcome = run_locked(&session, flags, wait_end, &mut signals).await;
 
     // Only a new signal stops the cleanup, and not SIGHUP, which a closing terminal may send twice.
     while signals.next().now_or_never().is_some() {}
@@ -208,6 +220,41 @@ async fn run_with(flags: &WithFlags, format: Format) -> Result<(), Failure> {
         );
     }
     report(outcome?, &flags.name, format)
+}
+
+/// Opens a session. After a recovery, the service opens none for a time, which counts as waiting for the lock.
+async fn open_session(
+    connections: &Connections,
+    flags: &WithFlags,
+    wait_end: Instant,
+    signals: &mut Signals,
+) -> Result<Session, Failure> {
+    let options =
+        LockerOptions { lock_delay: flags.lock_delay, ..LockerOptions::session(flags.lease) };
+    let seed = std::process::id().into();
+    let open = async {
+        loop {
+            match Session::open(connections.clone(), options, flags.client.timeout, seed).await {
+                Err(Error::Refused(refusal))
+                    if refusal == IN_GRACE_PERIOD && Instant::now() < wait_end =>
+                {
+                    sleep(GRACE_RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    };
+    let opened = interruptible(signals.next(), open.map(Ok)).await?;
+
+    if opened.as_ref().is_err_and(|error| *error == Error::Refused(IN_GRACE_PERIOD))
+        && let Ok(left) = connections.grace_period(flags.client.timeout).await
+    {
+        let left = Duration::from_secs(left.as_secs_f64().ceil() as u64);
+        let message =
+            format!("not applied: {IN_GRACE_PERIOD}: try again in {}", format_duration(left));
+        return Err(CliError::new(Exit::Refused, message).into());
+    }
+    Ok(opened?)
 }
 
 /// Prints how the command under the lock `name` has ended, and fails unless it has surely succeeded.
@@ -244,12 +291,13 @@ struct Outcome {
 async fn run_locked(
     session: &Session,
     flags: &WithFlags,
+    wait_end: Instant,
     signals: &mut Signals,
 ) -> Result<Outcome, Failure> {
     let name = flags.name.as_str();
     let locks = vec![LockSpec::new(name, flags.mode)];
     let acquire = async {
-        let grants = match flags.wait {
+        let grants = match wait_end.saturating_duration_since(Instant::now()) {
             Duration::ZERO => session.try_acquire(locks).await?,
             wait => session.acquire(locks, wait).await?,
         };
@@ -267,13 +315,16 @@ async fn run_locked(
         ("SYNOD_LOCK_SESSION", session.locker().to_string()),
         ("SYNOD_LOCK_TOKEN", token.0.to_string()),
     ];
-    let mut command = SupervisedCommand::start(&flags.command, &variables)
+    let deadline = || session.valid_until() - flags.lease.mul_f64(DEADLINE_AT_LEASE_LEFT);
+    let leftovers = if flags.leave_running { Leftovers::Ignore } else { Leftovers::Await };
+    let mut command = SupervisedCommand::start(&flags.command, &variables, deadline(), leftovers)
         .with_context(|| format!("cannot run {:?}", flags.command[0]))?;
 
     let mut is_terminated = false;
     let mut is_killed = false;
     let lease_ends = |part_left| wait_until_lease_ends(session, flags.lease.mul_f64(part_left));
     let code = loop {
+        command.set_deadline(deadline());
         tokio::select! {
             biased;
             code = command.wait() => break code?,
@@ -289,6 +340,7 @@ async fn run_locked(
                 is_terminated = true;
             }
             signal = signals.next() => command.forward(signal),
+            () = sleep(flags.lease / DEADLINES_PER_LEASE) => {}
         }
     };
 
@@ -323,7 +375,9 @@ Example:
 
 The command gets SYNOD_LOCK_NAME, SYNOD_LOCK_SESSION and the fencing token SYNOD_LOCK_TOKEN. Its
 exit code is passed on, as 128 plus the number if a signal ends it. Signals are passed on too, and
-the lock is held until the command has ended. Before it starts, they cancel the request.
+the lock is held until the command and all that it has started have ended. Before it starts, they
+cancel the request.
 
 If the lease cannot be renewed, the command and its children get SIGTERM, and SIGKILL before the
-lease ends; exit code 0 then becomes 5. If `lock with` is killed, so are they.";
+lease ends; exit code 0 then becomes 5. If `lock with` is killed, or paused for that long, they are
+killed too.";

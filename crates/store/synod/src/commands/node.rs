@@ -115,7 +115,8 @@ impl FromStr for NodeName {
 }
 
 /// Runs a subcommand of `synod node`.
-pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &NodeArgs, requested: Option<Format>) -> Result<(), CliError> {
+    let format = output::resolve_format(requested);
     let NodeArgs { command, client } = flags;
     match command {
         NodeCommand::List => list(&connect(client).await?.overview().await, format).await,
@@ -127,7 +128,10 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
             remove(&mut connect(client).await?, node, *wait, format).await
         }
         NodeCommand::Recover(flags) => recover::run(flags, client, format).await,
-        NodeCommand::Export(directory) => recover::export(directory, format),
+        // Only JSON has the versions, with which `load` keeps newer writes.
+        NodeCommand::Export(directory) => {
+            recover::export(directory, requested.unwrap_or(Format::Json))
+        }
     }
 }
 

@@ -16,7 +16,9 @@ use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, DEFAULT_PORT, HostPort, IdentityError, NodeAddrs, OptionalPort, RunningNode};
 use paxosrsm::{
-    Builder, MultiPaxos, Server, consensus::UndecodableCommand, wal::storage::NodeStorage,
+    Builder, MultiPaxos, Server,
+    consensus::{Diverged, UndecodableCommand},
+    wal::storage::NodeStorage,
 };
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{ClusterVersion, Gid, NodeId};
@@ -406,7 +408,7 @@ impl NodeFlags {
                     format!("a newer server with --id {id} has replaced this one: use unique ids");
                 return CliError::new(Exit::Environment, message);
             }
-            if cause.is::<UndecodableCommand>() {
+            if cause.is::<UndecodableCommand>() || cause.is::<Diverged>() {
                 return CliError::new(Exit::Environment, error);
             }
             if let Some(refusal) = cause.downcast_ref::<IdentityError>() {

@@ -13,11 +13,12 @@ use cluster::{
     health::{check_quorum, out_of_space},
     inspect::{PROBE_TIMEOUT, RETRY_INTERVAL, group_overview, replica_statuses},
     overview::format_ranges,
+    recovery::explain_unresolved,
     registry::FIRST_SET,
 };
 use futures_util::future::join_all;
-use net::{CallError, NodeAddrs, limits::FIRST_CALL_TIMEOUT};
-use paxosrsm::survivor::check_name;
+use net::{Addr, CallError, HostPort, NodeAddrs, limits::FIRST_CALL_TIMEOUT};
+use paxosrsm::survivor::check_names;
 use protocol::NodeId;
 use serde_json::json;
 use shardkv::{ConfigNum, Gid, ShardId, ShardMap};
@@ -85,6 +86,9 @@ pub(crate) enum ShardCommand {
         /// Remove a group of which no directory is left. ALL ITS KEYS ARE LOST. Implies --drain.
         #[arg(long, conflicts_with = "allow_empty")]
         lost: bool,
+        /// Take the machines at these addresses as gone for good, so that their names need not resolve.
+        #[arg(long, requires = "lost", value_name = "ADDR,...", value_delimiter = ',')]
+        gone: Vec<HostPort>,
     },
     /// Move a shard to another group.
     #[command(after_help = MOVE_HELP)]
@@ -191,8 +195,11 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
             admin.check_one_layer(&map, &joining).await?;
             admin.reconfigure(Change::Join(joining), Until::of(wait)).await
         }
-        ShardCommand::Leave { group, lost: true, .. } => admin.declare_lost(&group).await,
-        ShardCommand::Leave { group, allow_empty, drain, lost: false } => {
+        ShardCommand::Leave { group, lost: true, gone, .. } => {
+            let gone: Vec<_> = gone.into_iter().map(|addr| addr.0).collect();
+            admin.declare_lost(&group, &gone).await
+        }
+        ShardCommand::Leave { group, allow_empty, drain, lost: false, .. } => {
             let gids = group.into_iter().map(Gid).collect();
             admin.reconfigure(Change::Leave { gids, allow_empty }, Until::of(drain)).await
         }
@@ -311,14 +318,13 @@ impl Admin {
         Err(CliError::new(Exit::Refused, message))
     }
 
-    /// Fails if a node of the group `gid` answers, or cannot be asked because the name server fails.
-    async fn check_is_gone(&self, gid: Gid, map: &ShardMap) -> Result<(), CliError> {
+    /// Fails if a node of the group `gid` answers, or has a name that neither resolves nor is `gone`.
+    async fn check_is_gone(&self, gid: Gid, map: &ShardMap, gone: &[Addr]) -> Result<(), CliError> {
         let group = self.store.group(gid, map);
-        for addr in group.servers().iter().filter_map(|node| group.addr(*node)) {
-            check_name(&*security::network(), &addr).await.map_err(|error| {
-                CliError::new(Exit::Environment, format!("not applied: {error}"))
-            })?;
-        }
+        let addrs: Vec<_> = group.servers().iter().filter_map(|node| group.addr(*node)).collect();
+        check_names(&*security::network(), addrs, gone).await.map_err(|names| {
+            CliError::new(Exit::Environment, format!("not applied: {}", explain_unresolved(&names)))
+        })?;
 
         let nodes = replica_statuses(&group, self.master.timeout).await;
         if let Some((node, _)) = nodes.iter().find(|(_, status)| status.is_ok()) {
@@ -330,13 +336,13 @@ impl Admin {
     }
 
     /// Declares groups lost, and waits until the others serve their shards.
-    async fn declare_lost(&mut self, groups: &[u32]) -> Result<(), CliError> {
+    async fn declare_lost(&mut self, groups: &[u32], gone: &[Addr]) -> Result<(), CliError> {
         for gid in groups.iter().copied().map(Gid) {
             let map = self.master.map(None).await?;
             if map.is_lost(gid) {
                 continue;
             }
-            self.check_is_gone(gid, &map).await?;
+            self.check_is_gone(gid, &map, gone).await?;
 
             match self.master.change(Change::DeclareLost(gid)).await {
                 Err(shardmaster::Error::Refused(Refusal::LastGroup)) => {

@@ -38,10 +38,10 @@ pub(crate) struct StartFlags {
     /// Listen on this address, for clients and for the other nodes.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = DEFAULT_ADDR)]
     listen: OptionalPort,
-    /// Join the cluster of these nodes or, if all of them are new and this is one, found it.
+    /// Join the cluster of these nodes or, if all are new and this is one, wait for `synod init`.
     #[arg(long, env = "SYNOD_JOIN", value_name = "ADDR,...", value_delimiter = ',')]
     join: Vec<HostPort>,
-    /// Join only the cluster with this id, and never found one. Add this once `synod status` has printed the id.
+    /// Join only the cluster with this id, and refuse `synod init`.
     #[arg(long, env = "SYNOD_CLUSTER", value_name = "ID", value_parser = parse_cluster)]
     cluster: Option<ClusterId>,
     /// Keep the node's data in this directory, which is created if it is missing.
@@ -114,10 +114,9 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     security::check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
     security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;
-    let mut ports = flags.gateway.bind(&config.listen)?;
+    let mut ports = flags.gateway.bind_for_node(&config.listen)?;
     ports.memory = Some(memory.clone());
-    let remarks = ports.remarks.clone();
-    config.remarks = current_remarks(remarks.clone());
+    config.remarks = Arc::new(|| security::expiry_warning().into_iter().collect());
 
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
@@ -136,7 +135,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     let gateway = ports.start(Some(Store::new(security::network(), addr.as_str())), monitor)?;
     signals.announce(node.addr(), format)?;
 
-    let ready = report_ready(addr, &remarks);
+    let ready = report_ready(addr);
     tokio::select! {
         result = node.wait() => {
             result.map_err(explain)?;
@@ -152,14 +151,8 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     }
 }
 
-/// Returns the source of a node's remarks: the `lasting` ones, and one while its certificates expire soon.
-fn current_remarks(lasting: Vec<String>) -> Arc<dyn Fn() -> Vec<String> + Send + Sync> {
-    Arc::new(move || lasting.iter().cloned().chain(security::expiry_warning()).collect())
-}
-
-/// Says what to try next and what will not work, once the node at `addr` is ready and a read
-/// through it has succeeded.
-async fn report_ready(addr: Addr, remarks: &[String]) -> ! {
+/// Says what to try next, once the node at `addr` is ready and a read through it has succeeded.
+async fn report_ready(addr: Addr) -> ! {
     let read =
         async || Client::connect_over(security::network(), addr.as_str()).await?.get("").await;
     let prober = Prober::new(security::network(), addr.clone(), Hosted::ByRegistry);
@@ -175,11 +168,7 @@ async fn report_ready(addr: Addr, remarks: &[String]) -> ! {
     let flag =
         if addr.as_str() == DEFAULT_ADDR { String::new() } else { format!(" --addr {addr}") };
     let certs = if security::certificates().is_some() { " --certs DIR" } else { "" };
-    let hint = format!("try `synod put greeting hello{flag}{certs}`");
-    match remarks {
-        [] => eprintln!("the store is ready: {hint}"),
-        _ => eprintln!("the store is ready, but this node {}; {hint}", remarks.join("; it ")),
-    }
+    eprintln!("the store is ready: try `synod put greeting hello{flag}{certs}`");
     std::future::pending().await
 }
 
@@ -204,7 +193,7 @@ pub(crate) fn node_error(error: NodeError, data: &Path) -> CliError {
             let message = format!(
                 "this node was removed, because its set was recovered from another node. {data} MAY \
                  HOLD ACKNOWLEDGED WRITES THAT THE CLUSTER LACKS: save its keys with `synod node \
-                 export --data {data} -o json > keys.jsonl`, and put back those that you need as \
+                 export --data {data} > keys.jsonl`, and put back those that you need as \
                  `synod node export --help` says; then delete it to join as a new node"
             );
             CliError::new(Exit::Ok, message)
@@ -229,6 +218,8 @@ Examples:
   synod start                  one node on this machine
   synod start --listen db1:7001 --join db1:7001,db2:7001,db3:7001 --certs certs
                                on each of three machines, in any order
+  synod init --addr db1:7001 --certs certs
+                               once, to found their cluster
   synod start --listen db4:7001 --join db1:7001 --certs certs
                                a fourth, at any later time
   synod start --listen 127.0.0.1:7002 --data data-2 --join 127.0.0.1:7001
@@ -236,11 +227,10 @@ Examples:
 
 A node that other machines can reach needs --certs (see `synod cert`), or --insecure.
 
-The same line is right for the first start, for every restart, and after the loss of the disk. Once
-the store serves, add --cluster to it, so that nodes with empty disks can never found a second one.
+The same line is right for the first start, for every restart, and after the loss of the disk.
 
 Each node also serves Redis on port 6379 and HTTP on port 8080 of the host in --listen. Both move with
-its port: a node on 7002 has 6380 and 8081.
+its port: a node on 7002 has 6380 and 8081. If one of them is taken, the node exits with 6.
 
 Every three nodes hold one group of shards. The others are spares, which replace a node that stays
 down. `synod node list` shows them.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
-use gateway::users::{self, Added, Error, Permissions, Role};
+use gateway::users::{self, Added, Error, Keys, Permissions, Role};
 use serde_json::json;
 
 use crate::{
@@ -39,7 +39,9 @@ pub(crate) enum UserCommand {
 /// The values of `--role`.
 #[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum RoleName {
-    /// Read, list and watch keys, and see the metrics and the console.
+    /// See the metrics, the status and the console, and no key.
+    Monitor,
+    /// Also read, list and watch keys.
     Read,
     /// Also write keys.
     Write,
@@ -51,11 +53,13 @@ pub(crate) enum RoleName {
 pub(crate) fn run(command: UserCommand, format: Format) -> Result<(), CliError> {
     let UserCommand::Add { name, users, role, prefix, scripts } = command;
     let role = match role {
+        RoleName::Monitor => Role::Monitor,
         RoleName::Read => Role::Read,
         RoleName::Write => Role::Write,
         RoleName::Admin => Role::Admin,
     };
-    let permissions = Permissions { role, prefixes: prefix, scripts };
+    let keys = if prefix.is_empty() { Keys::All } else { Keys::Under(prefix) };
+    let permissions = Permissions { role, keys, scripts };
 
     let password = add(&users, &name, &permissions)?;
 
@@ -99,7 +103,7 @@ fn write_text(path: &Path, text: &str, if_exists: IfExists) -> Result<(), CliErr
 /// Chooses the exit code for a user that cannot be added.
 fn users_error(error: Error) -> CliError {
     match error {
-        Error::BadName => CliError::usage(error),
+        Error::BadName | Error::EmptyPrefix => CliError::usage(error),
         Error::Exists(_) => CliError::new(Exit::Refused, error),
         _ => CliError::new(Exit::Environment, error),
     }
@@ -108,7 +112,7 @@ fn users_error(error: Error) -> CliError {
 const ADD_HELP: &str = "\
 Examples:
   synod user add shop --users users.toml --role write --prefix shop/ --scripts
-  synod user add prometheus --users users.toml --role read --prefix none/
+  synod user add prometheus --users users.toml --role monitor
 
 The file holds only a hash of the password. Copy it to each node, and start them with --users. They
 notice a change within seconds. To remove a user, delete its section.";

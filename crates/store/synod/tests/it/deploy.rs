@@ -60,6 +60,22 @@ fn each_command_line_starts_a_node_that_stops_on_sigterm() {
     }
 }
 
+/// Nodes that lack their volumes would obey it, and found a second store.
+#[test]
+fn no_file_runs_init() {
+    for file in FILES {
+        assert!(!file.split(|letter: char| !letter.is_alphanumeric()).any(|word| word == "init"));
+    }
+}
+
+/// With `Parallel`, a rolling update waits only for the pods with higher numbers.
+#[test]
+fn kubernetes_stops_no_pod_by_itself_for_an_update() {
+    for file in FILES.iter().filter(|file| file.contains("podManagementPolicy: Parallel")) {
+        assert!(file.contains("updateStrategy:\n    type: OnDelete\n"));
+    }
+}
+
 /// `synod restore -` needs a temporary file.
 #[test]
 fn container_with_a_read_only_root_has_a_volume_for_temporary_files() {

@@ -42,3 +42,18 @@ fn named_hosts_listen_on_all_interfaces_and_change_their_addresses() {
     };
     assert!(assert_ok(&output).ends_with("abcd"));
 }
+
+#[test]
+fn node_notices_that_its_memory_limit_is_lifted() {
+    let dir = tempdir();
+    let addr = free_addresses([1]).unwrap().0[&NodeId(1)].to_string();
+    let mut unshare = program("unshare");
+    unshare.args(["--map-root-user", "--pid", "--kill-child", "--mount-proc"]);
+    unshare.args(["sh", "-c", include_str!("cgroup.sh"), "sh", synod_path()]).current_dir(&dir);
+    unshare.env("SYNOD_LISTEN", &addr).env("SYNOD_ADDR", &addr);
+    let Some(output) = unshare.output().ok().filter(|output| output.stdout.starts_with(b"mounted"))
+    else {
+        return simulator::report_skipped("mount namespaces are not available");
+    };
+    assert!(assert_ok(&output).ends_with("lifted"));
+}

@@ -40,6 +40,7 @@ trap '[ $? = 0 ] || tail -n 30 ./*.log >&2' EXIT
 "$synod" cert create-node db1 db2 db3 --certs certs
 export SYNOD_CERTS=certs
 for host in h3 h2 h1; do start $host; done
+"$synod" init --timeout 1m --addr db2:7001
 "$synod" append k a --addr db2:7001
 "$synod" status --wait 1m --addr db2:7001
 

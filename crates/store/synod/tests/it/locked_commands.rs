@@ -111,7 +111,7 @@ fn signals_reach_the_command_which_keeps_the_lock() {
 }
 
 #[test]
-fn children_are_stopped_after_a_signal_but_not_after_a_normal_exit() {
+fn children_are_stopped_after_a_signal() {
     if lacks_gnu_env() {
         return;
     }
@@ -122,9 +122,48 @@ fn children_are_stopped_after_a_signal_but_not_after_a_normal_exit() {
     assert_eq!(holder.wait_for_exit().0, 143);
     assert_eq!(family.running(), [0; 0]);
     service.run_ok("lock with k --wait 0s -- true");
+}
 
-    assert_eq!(start(&service, "", &format!("{FAMILY}; echo started")).wait_for_exit().0, 0);
+#[test]
+fn children_keep_the_lock_after_a_normal_exit_unless_they_are_left_running() {
+    if lacks_gnu_env() {
+        return;
+    }
+    let service = TestCluster::launch(Topology::Locks);
+    let script = format!("{FAMILY}; echo started; exit 9");
+    let mut holder = start(&service, "", &script);
+    let family = Noted::read(&service);
+    holder.wait_for_output("the lock is held until");
+    assert!(service.run_ok("lock list").contains("holds"));
+    drop(family);
+    assert_eq!(holder.wait_for_exit().0, 9);
+
+    // A signal ends the wait, and the work that was left has not succeeded.
+    let mut holder = start(&service, "", &script);
+    let family = Noted::read(&service);
+    holder.wait_for_output("the lock is held until");
+    signal(holder.child.id(), Signal::TERM);
+    assert_eq!(holder.wait_for_exit().0, 143);
+    assert_eq!(family.running(), [0; 0]);
+
+    assert_eq!(start(&service, "--leave-running", &script).wait_for_exit().0, 9);
     assert_eq!(Noted::read(&service).running().len(), 2);
+}
+
+#[test]
+fn command_and_descendants_end_before_a_paused_holder_is_succeeded() {
+    if lacks_gnu_env() {
+        return;
+    }
+    let service = TestCluster::launch(Topology::Locks);
+    let holder = start(&service, "--lease 4s", &format!("{FAMILY}; echo started; wait"));
+    let family = Noted::read(&service);
+    signal(holder.child.id(), Signal::STOP);
+    service.run_ok("lock with k --wait 1m -- true");
+    assert_eq!(family.running(), [0; 0]);
+
+    signal(holder.child.id(), Signal::CONT);
+    assert_eq!(holder.wait_for_exit().0, 137);
 }
 
 #[test]

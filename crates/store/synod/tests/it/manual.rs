@@ -1,5 +1,5 @@
 //! Runs the documented commands: the code blocks after `<!-- session: NAME -->` in `README.md`,
-//! `docs/guides/operations.md` and `docs/guides/serve.md`.
+//! and in `operations.md`, `recovery.md` and `serve.md` of `docs/guides`.
 //!
 //! A line that ends in `# on db1` runs in a directory `db1`, and `db1:7001` stands for a free address.
 
@@ -23,6 +23,7 @@ use crate::harness::{
 const PAGES: &str = concat!(
     include_str!("../../../../../README.md"),
     include_str!("../../../../../docs/guides/operations.md"),
+    include_str!("../../../../../docs/guides/recovery.md"),
     include_str!("../../../../../docs/guides/serve.md"),
 );
 

@@ -48,6 +48,7 @@ impl Nodes {
         for machine in 1..=3 {
             nodes.start(machine);
         }
+        nodes.run_ok("init --timeout 1m");
         nodes.wait_for_verdict("healthy: 3 of 3");
         nodes
     }
@@ -164,6 +165,7 @@ fn node_is_healthy_throughout_and_ready_only_with_a_majority() {
     for machine in [2, 3] {
         nodes.start(machine);
     }
+    nodes.run_ok("init --timeout 1m");
     nodes.wait_for_verdict("healthy: 3 of 3");
     for machine in 1..=3 {
         nodes.wait_for(machine, "/ready", 200, "ok");
@@ -308,7 +310,7 @@ fn node_with_certificates_is_ready_and_reports_their_expiry() {
     nodes.run_ok("cert create-ca --certs ca");
     let host = nodes.addr(1).split_once(':').unwrap().0;
     nodes.run_ok(&format!("cert create-node {host} --certs ca --to node --valid-for 10d"));
-    let password = nodes.run_ok("user add reader --role read --users users -o plain");
+    let password = nodes.run_ok("user add reader --role monitor --users users -o plain");
     let addr = nodes.addr(1);
     let http = nodes.addr(HTTP + 1);
     let line =

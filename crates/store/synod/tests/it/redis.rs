@@ -17,7 +17,7 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
-    command, lacks_linux, program, unwrapped, wait_until,
+    command, lacks_linux, program, wait_until,
 };
 use client::Redis;
 
@@ -54,7 +54,7 @@ async fn every_node_serves_the_keys_of_the_command_line() {
 }
 
 #[test]
-fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
+fn default_ports_follow_the_node_and_must_be_free() {
     if lacks_linux("a loopback host other than 127.0.0.1") {
         return;
     }
@@ -67,32 +67,37 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
     let _listener = TcpListener::bind(taken).unwrap();
     assert_fails(&host.run(&format!("{start} --redis {taken}")), EXIT_ENVIRONMENT, "in use");
     assert_fails(&host.run(&format!("{start} --redis 0.0.0.0:0")), EXIT_USAGE, "--insecure");
-    assert_fails(&host.run(&format!("{start} --users none")), EXIT_ENVIRONMENT, "users file");
+    assert_fails(&host.run(&format!("{start} --users none")), EXIT_USAGE, "own port");
+    let with_users = format!("{start} --users none --insecure");
+    assert_fails(&host.run(&with_users), EXIT_ENVIRONMENT, "users file");
     assert!(!host.dir.path().join("synod-data").exists());
 
     let mut command = host.command(&start);
     let command =
         command.env_remove("SYNOD_JOIN").env_remove("SYNOD_REDIS").env_remove("SYNOD_HTTP");
-    let mut node = BackgroundProcess::start(command);
-    node.wait_for_output("the store is ready, but");
-    node.wait_for_output("runs without Redis");
-    node.wait_for_output(&taken.to_string());
-    assert!(node.output().contains(&format!("http://{http}")), "{}", node.output());
-    let assert_remark = |name: &str, addr: SocketAddr| {
-        let text = unwrapped(&host.run(&format!("status --wait 1m --addr {listen}")));
-        let remarks: Vec<_> = text.lines().filter(|line| line.contains("runs without")).collect();
-        assert!(text.starts_with("healthy") && remarks.len() == 1, "{text}");
-        assert!(remarks[0].contains(&format!("runs without {name}")), "{text}");
-        assert!(remarks[0].contains(&addr.to_string()), "{text}");
-    };
-    assert_remark("Redis", taken);
+    assert_fails(&command.output().unwrap(), EXIT_ENVIRONMENT, "give --redis a free address");
 
-    drop(node);
-    let _listener = TcpListener::bind(http).unwrap();
-    let mut node = BackgroundProcess::start(command.args(["--redis", "off"]));
-    node.wait_for_output("the store is ready, but");
-    node.wait_for_output("runs without HTTP");
-    assert_remark("HTTP", http);
+    let other_program = TcpListener::bind(http).unwrap();
+    command.args(["--redis", "off"]);
+    assert_fails(&command.output().unwrap(), EXIT_ENVIRONMENT, "give --http a free address");
+    assert!(!host.dir.path().join("synod-data").exists());
+
+    drop(other_program);
+    let mut node = BackgroundProcess::start(command);
+    node.wait_for_output(&format!("http://{http}"));
+}
+
+/// Clients of `localhost` try `[::1]` first, and the node could bind 127.0.0.1 beside that.
+#[test]
+fn default_port_is_taken_if_another_program_has_it_at_the_other_address_of_localhost() {
+    let Ok(other_program) = TcpListener::bind("[::1]:0") else {
+        return simulator::report_skipped("IPv6 is not available");
+    };
+    let port = other_program.local_addr().unwrap().port() + 622;
+    let host = TestCluster::unstarted(Topology::Start(1));
+    let mut start = host.command(&format!("start --listen 127.0.0.1:{port}"));
+    let output = start.env_remove("SYNOD_JOIN").env_remove("SYNOD_REDIS").output().unwrap();
+    assert_fails(&output, EXIT_ENVIRONMENT, "give --redis a free address");
 }
 
 #[tokio::test]

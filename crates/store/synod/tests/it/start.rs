@@ -1,13 +1,6 @@
 //! `synod start` and `synod node`: the commands that reach a cluster, and the mistakes of starting.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    net::TcpListener,
-    path::PathBuf,
-    process::Output,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fs, net::TcpListener, path::PathBuf, process::Output};
 
 use process_cluster::{NodeAddrs, Topology, free_addresses};
 use protocol::NodeId;
@@ -50,7 +43,12 @@ impl Machines {
     /// Starts the machines `1..=count`, of which up to three found the cluster.
     pub(crate) fn launch(count: u16) -> Self {
         let mut machines = Self::unstarted(count.min(3));
-        machines.start(1..=machines.founders);
+        let founders = 1..=machines.founders;
+        founders.clone().for_each(|machine| machines.start_unready(machine));
+        if machines.founders > 1 {
+            machines.run_ok("init --timeout 1m");
+        }
+        machines.wait_until_ready(founders);
         machines.start(4..=count);
         machines
     }
@@ -80,6 +78,11 @@ impl Machines {
         for machine in machines.clone() {
             self.start_unready(machine);
         }
+        self.wait_until_ready(machines);
+    }
+
+    #[track_caller]
+    fn wait_until_ready(&mut self, machines: impl IntoIterator<Item = u16>) {
         for machine in machines {
             self.running.get_mut(&machine).unwrap().wait_for_output("the store is ready");
         }
@@ -344,16 +347,23 @@ fn wrong_flags_name_the_fix_and_leave_no_directory() {
 #[test]
 fn new_node_and_its_clients_say_for_whom_it_waits() {
     let mut cluster = Machines::unstarted(2);
-    let started = Instant::now();
     cluster.start_unready(1);
     let missing = format!("waits for {}", cluster.addr(2));
     cluster.running.get_mut(&1).unwrap().wait_for_output(&missing);
-    // An ordinary founding takes 3.5 s, and the other nodes notice it within 0.5 s.
-    assert!(started.elapsed() > Duration::from_secs(4), "every first start would log the warning");
     for line in ["get k", "node list", "lock list"] {
         let output = cluster.run(&format!("{line} --timeout 500ms"));
         assert_fails(&output, EXIT_ENVIRONMENT, "waits for the nodes of --join");
     }
+    assert_fails(&cluster.run("init --timeout 500ms"), EXIT_REFUSED, cluster.addr(2));
+
+    cluster.start_unready(2);
+    let log = cluster.running.get_mut(&2).unwrap();
+    log.wait_for_output("is its volume missing");
+    log.wait_for_output("waits for `synod init`");
+    let id = cluster.run_ok("init --timeout 1m");
+    cluster.wait_until_ready(1..=2);
+    assert_fails(&cluster.run("init"), EXIT_REFUSED, &format!("belongs to cluster {id}"));
+    assert_fails(&cluster.run(&format!("init --cluster {id}")), EXIT_USAGE, "omit it");
 }
 
 /// Asserts how a start ends, and that it does not give the advice for `synod serve`.

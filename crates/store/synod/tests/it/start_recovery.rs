@@ -76,14 +76,15 @@ fn move_for_good(cluster: &Machines, key: &str, gid: u32) {
 /// Recovers a stopped machine and starts it. Returns the command's remarks.
 #[track_caller]
 fn recover(cluster: &mut Machines, machine: u16) -> String {
-    let output = cluster.run(&format!("node recover --data data-{machine} --yes"));
+    let output =
+        cluster.run(&format!("node recover --data data-{machine} --longest-lease 1s --yes"));
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     cluster.start([machine]);
     stderr(&output)
 }
 
 fn token(cluster: &Machines) -> u64 {
-    cluster.run_ok("lock with name --wait 0s -- sh -c 'echo $SYNOD_LOCK_TOKEN'").parse().unwrap()
+    cluster.run_ok("lock with name --wait 1m -- sh -c 'echo $SYNOD_LOCK_TOKEN'").parse().unwrap()
 }
 
 fn number(value: &Value) -> u64 {
@@ -226,9 +227,10 @@ fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
     let mut holder =
         cluster.spawn(&format!("lock with name {flags} -- sh -c 'echo started; read line'"));
     holder.wait_for_output("started");
-    put(&cluster, "kept", "v");
+    cluster.run_ok("mset kept v changed old rewritten old deleted old");
     wait_until_caught_up(&cluster);
     cluster.kill(&[3]);
+    cluster.run_ok("mset changed lost rewritten lost");
     let lost_version = put(&cluster, "lost", "v");
     cluster.kill(&[1, 2]);
     let slots = [1, 3].map(|machine| {
@@ -237,23 +239,32 @@ fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
     });
     assert!(slots[0] > slots[1], "{slots:?}");
 
-    assert!(recover(&mut cluster, 3).contains("longest lease"));
-    assert_eq!(cluster.run_ok("scan"), "kept\tv");
-    assert!(put(&cluster, "new", "v") > lost_version);
-    assert!(token(&cluster) > 1);
+    // The survivor knows of a longer lease than the operator does.
+    assert!(recover(&mut cluster, 3).contains("no lock is granted for 30 min"));
+    assert_eq!(cluster.run_ok("scan"), "changed\told\ndeleted\told\nkept\tv\nrewritten\told");
+    assert!(put(&cluster, "rewritten", "new") > lost_version);
+    cluster.run_ok("delete deleted");
+    assert_fails(&cluster.run("lock with name --wait 1s -- true"), EXIT_REFUSED, "was recovered");
 
     cluster.assert_retired([1, 2]);
     cluster.kill(&[3]);
     assert_fails(&cluster.run("node recover --data data-1 --yes"), EXIT_NOT_FOUND, "was removed");
     cluster.start([3]);
-    assert_eq!(cluster.run_ok("scan"), "kept\tv\nnew\tv");
+    assert_eq!(cluster.run_ok("scan"), "changed\told\nkept\tv\nrewritten\tnew");
 
     let reply = cluster.run_ok(&format!("node remove {old_id} -o table"));
     assert!(reply.contains("may hold writes that the cluster lacks"), "{reply}");
-    let keys = cluster.run_ok("node export --data data-1 -o json");
+    let keys = cluster.run_ok("node export --data data-1");
     std::fs::write(cluster.path("keys.jsonl"), keys).unwrap();
-    cluster.run_ok("load keys.jsonl --format json");
-    assert_eq!(cluster.run_ok("scan"), "kept\tv\nlost\tv\nnew\tv");
+    let absent = cluster.run_ok("load keys.jsonl --format json");
+    assert_eq!(cluster.run_ok("scan"), "changed\tlost\nkept\tv\nrewritten\tnew");
+
+    // Only the operator knows which of the absent keys were deleted.
+    let absent = json_lines(&absent);
+    assert_eq!(absent.iter().map(|line| &line["key"]).collect::<Vec<_>>(), ["deleted", "lost"]);
+    std::fs::write(cluster.path("wanted.jsonl"), absent[1].to_string()).unwrap();
+    cluster.run_ok("load wanted.jsonl --format json");
+    assert_eq!(cluster.run_ok("get lost"), "v");
 }
 
 #[test]

@@ -50,6 +50,8 @@ impl Site {
         for node in 1..=3 {
             site.spawn(&format!("{} --certs node", site.start_line(node)));
         }
+        assert_fails(&site.run("init --certs client"), EXIT_REFUSED, "admin");
+        site.run_ok("init --timeout 1m --certs admin");
         site.run_ok("status --wait 1m --certs client");
         site
     }

@@ -150,10 +150,11 @@ impl Interpreter {
         let args = values::to_lua(lua, budget, bulk_array(&call.args));
 
         // `execute` borrows the transaction, so Lua may call it only within this scope.
+        let mut has_listed = false;
         let result = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args: Table| {
                 let args = values::to_args(budget, &args)?;
-                match execute(call, transaction, &args, budget.deadline.get()) {
+                match execute(call, transaction, &args, budget.deadline.get(), &mut has_listed) {
                     Ok(reply) => values::to_lua(lua, budget, reply),
                     Err(error) => Err(budget.stop(Stop::Store(error))),
                 }
@@ -168,12 +169,13 @@ fn bulk_array(items: &[Bytes]) -> Reply {
     Reply::Array(items.iter().cloned().map(Reply::Bulk).collect())
 }
 
-/// Executes a command of the script.
+/// Executes a command of the script. `has_listed` is whether this script has listed keys.
 fn execute(
     call: &Call,
     transaction: &mut Transaction,
     args: &[Bytes],
     deadline: Instant,
+    has_listed: &mut bool,
 ) -> Result<Reply, txn2pc::Error> {
     if args.is_empty() {
         return Ok(err("Please specify at least one argument for this redis lib call"));
@@ -190,11 +192,23 @@ fn execute(
         (Kind::Data, _) if call.is_read_only && spec.role > Role::Read => {
             Ok(err("Write commands are not allowed from read-only scripts."))
         }
+        // The commit does not validate a listing. Two scripts could each count 4 keys, and add a fifth.
+        (Kind::Data, name)
+            if *has_listed && spec.may_write() && !matches!(name, "del" | "unlink" | "getdel") =>
+        {
+            Ok(err(
+                "a listing is not atomic, so after it a script may only read and delete: keep a \
+                 count in a key of its own",
+            ))
+        }
         (Kind::Data, _) => {
             let command = Command::parse(spec, args, call.listing.db.unwrap_or_default());
             Handle::current().block_on(transaction.call(&command))
         }
-        (_, "keys" | "scan") => list(call, transaction, spec.name, args, deadline),
+        (_, "keys" | "scan") => {
+            *has_listed = true;
+            list(call, transaction, spec.name, args, deadline)
+        }
         _ => Ok(err("This Redis command is not allowed from script")),
     }
 }

@@ -10,7 +10,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use gateway::{
     Config, Gateway,
-    users::{Permissions, Role, Users},
+    users::{Keys, Permissions, Role, Users},
 };
 use serde_json::json;
 use tokio::time::sleep;
@@ -27,8 +27,11 @@ fn basic(name: &str, password: &str) -> String {
 
 /// Adds a user to `file`, and returns the header with its login.
 fn add_user(file: &Path, name: &str, role: Role, prefixes: &[&str]) -> String {
-    let prefixes = prefixes.iter().map(ToString::to_string).collect();
-    basic(name, &save_user(file, name, Permissions { role, prefixes, scripts: false }))
+    let keys = match prefixes {
+        [] => Keys::All,
+        _ => Keys::Under(prefixes.iter().map(ToString::to_string).collect()),
+    };
+    basic(name, &save_user(file, name, Permissions { role, keys, scripts: false }))
 }
 
 #[tokio::test]
@@ -151,8 +154,14 @@ async fn role_and_prefixes_hold_on_every_route() {
     let file = dir.path().join("users.toml");
     let reader = add_user(&file, "reader", Role::Read, &[]);
     let app = add_user(&file, "app", Role::Write, &["app/"]);
+    let monitor = add_user(&file, "monitor", Role::Monitor, &[]);
     let served = cluster.gateway(Users::load(&file).unwrap());
     let mut http = Http::connect(served.http).await;
+
+    assert_eq!(http.call_with("GET /metrics", &monitor, "").await.status, 200);
+    for line in ["GET /v1/kv/a", "GET /v1/kv/", "GET /v1/watch", "GET /v1/txn/1.1"] {
+        http.call_with(line, &monitor, "").await.assert_error(403, "only monitor");
+    }
 
     let own = json!({"put": "app/a", "value": "1"});
     for (line, body) in [

@@ -92,7 +92,7 @@ async fn timing_slow_scripts_of_a_block_share_one_limit_and_delay_no_earlier_blo
             assert!(started_at.elapsed().as_secs() < 3, "the first script waits for the others");
         }
     });
-    assert_eq!(replies[5], format!("*3{}", " -ERR not applied: the script exceeds 4s".repeat(3)));
+    assert_eq!(replies[5], format!("*3{}", " -ERR not applied: the script exceeds 3s".repeat(3)));
     assert!(started_at.elapsed().as_secs() < 8);
 }
 

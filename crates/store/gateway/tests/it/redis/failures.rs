@@ -65,12 +65,12 @@ async fn timing_listing_ends_at_the_time_limit_of_its_script() {
     }
     let started_at = std::time::Instant::now();
     let reply = redis.call("eval \"return redis.pcall('keys', '*')\" 0").await;
-    assert_eq!(reply, "-ERR not applied: the script exceeds 4s");
+    assert_eq!(reply, "-ERR not applied: the script exceeds 3s");
     assert!(started_at.elapsed().as_secs() < 8);
 }
 
 #[tokio::test]
-async fn committed_transaction_does_not_say_not_applied_when_the_group_has_no_time() {
+async fn group_without_a_time_refuses_the_keys_that_may_have_expired() {
     let (mut cluster, _served, _, mut redis) = start().await;
     check(&mut redis, "expire a 600 => :1").await;
 
@@ -97,19 +97,20 @@ async fn committed_transaction_does_not_say_not_applied_when_the_group_has_no_ti
         multi => +OK
         incr count => +QUEUED
         ttl a => +QUEUED
-        exec => *2 :1 -UNKNOWN applied, but the group's time is not known
-        get count => $1",
+        exec => -TRYAGAIN not applied: the group has no time...
+        get a => -TRYAGAIN not applied: the group has no time...
+        get count => $0",
     )
     .await;
 }
 
 #[tokio::test]
-async fn shutdown_answers_the_running_command() {
+async fn shutdown_answers_the_running_pipeline() {
     let (cluster, served, faults, mut redis) = start().await;
     for node in &cluster.nodes {
         faults.cut(node.addr(), "gateway");
     }
-    redis.send(b"set a second\r\n").await;
+    redis.send(b"set a second\r\nping\r\nincr n\r\n").await;
     let applied = async {
         while cluster.client.get("a").await.unwrap().unwrap() != "second" {
             sleep(Duration::from_millis(5)).await;
@@ -123,5 +124,8 @@ async fn shutdown_answers_the_running_command() {
         faults.clear();
     };
     tokio::join!(served.gateway.shutdown(), within_timeout(answer_once_the_port_is_closed));
-    assert_eq!((redis.reply().await.unwrap(), redis.reply().await), ("+OK".into(), None));
+    for expected in ["+OK", "+PONG", ":1"] {
+        assert_eq!(redis.reply().await.unwrap(), expected);
+    }
+    assert_eq!(redis.reply().await, None);
 }

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use gateway::users::{Permissions, Role, Users};
+use gateway::users::{Keys, Permissions, Role, Users};
 use tokio::time::sleep;
 
 use super::check;
@@ -20,13 +20,13 @@ struct WithUser {
 
 /// Returns the permissions of a user who has `role` for all keys, and may run no scripts.
 fn without_scripts(role: Role) -> Permissions {
-    Permissions { role, prefixes: Vec::new(), scripts: false }
+    Permissions { role, keys: Keys::All, scripts: false }
 }
 
 /// Returns the permissions of a user who has `role` under `prefixes`, and may run scripts.
 fn with_scripts(role: Role, prefixes: &[&str]) -> Permissions {
     let prefixes = prefixes.iter().map(|prefix| prefix.to_string()).collect();
-    Permissions { role, prefixes, scripts: true }
+    Permissions { role, keys: Keys::Under(prefixes), scripts: true }
 }
 
 async fn start(permissions: Permissions) -> WithUser {
@@ -85,6 +85,40 @@ async fn users_file_of_0_1_is_read() {
     let served = cluster.gateway(Users::load(&path).unwrap());
     let lines = "auth app test => +OK\n set app:1 1 => +OK\n set b 1 => -NOPERM ...";
     check(&mut Redis::connect(served.redis).await, lines).await;
+}
+
+#[tokio::test]
+async fn empty_prefix_matches_no_key() {
+    let cluster = Cluster::start().await;
+    let path = cluster.dir.path().join("users");
+    let added = gateway::users::add(&path, "app", with_scripts(Role::Write, &["app:", ""]));
+    assert!(matches!(added, Err(gateway::users::Error::EmptyPrefix)));
+
+    cluster.client.put("secret", "1").await.unwrap();
+    for prefixes in ["[]", "['']", "['app:', '']"] {
+        let digest = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
+        let user = format!("password_sha256 = '{digest}'\nrole = 'write'\nprefixes = {prefixes}");
+        fs::write(&path, format!("[users.app]\n{user}")).unwrap();
+        let served = cluster.gateway(Users::load(&path).unwrap());
+        let lines = "auth app test => +OK\n get secret => -NOPERM ...\n keys * => *0";
+        check(&mut Redis::connect(served.redis).await, lines).await;
+    }
+}
+
+#[tokio::test]
+async fn monitor_sees_no_key() {
+    let WithUser { cluster: _cluster, served, password } =
+        start(without_scripts(Role::Monitor)).await;
+    let lines = format!(
+        "auth app {password} => +OK
+        ping => +PONG
+        get a => -NOPERM ...
+        scan 0 => -NOPERM ...
+        dbsize => -NOPERM ...
+        watch a => -NOPERM ...
+        reset => +RESET"
+    );
+    check(&mut Redis::connect(served.redis).await, &lines).await;
 }
 
 #[tokio::test]

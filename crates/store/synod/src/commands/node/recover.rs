@@ -1,23 +1,24 @@
 //! `synod node recover`: lets one stopped node go on alone. `synod node export` prints its keys.
 //! [`cluster::recovery`] does the work.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::Args;
 use cluster::{
     Projection, RecoveryError,
-    recovery::{ReplicaSummary, StoppedNode, read_keys},
+    recovery::{Assurances, ReplicaSummary, StoppedNode, read_keys},
     storage::{self, Storage},
 };
+use net::HostPort;
 use serde_json::json;
 
 use crate::{
-    commands::start::node_error,
+    commands::{load::ONLY_IF_NEWER, start::node_error},
     data_dir,
     endpoints::Endpoints,
-    entries::format_entry,
+    entries::{format_entry, stored_entry_to_json},
     error::{CliError, Exit},
-    flags::{ClientFlags, Format},
+    flags::{ClientFlags, Format, parse_duration},
     loading::LoadGuard,
     memory, output, security,
 };
@@ -35,6 +36,16 @@ pub(crate) struct Directory {
 pub(crate) struct RecoverFlags {
     #[command(flatten)]
     directory: Directory,
+    /// Grant no lock for only this long, because no client has a longer lease plus lock delay [default:
+    /// 2h, the longest possible].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    longest_lease: Option<Duration>,
+    /// Take the machines at these addresses as gone for good, so that their names need not resolve.
+    #[arg(long, value_name = "ADDR,...", value_delimiter = ',')]
+    gone: Vec<HostPort>,
+    /// Do not listen at the node's address for others, because none has joined since it stopped.
+    #[arg(long)]
+    no_later_nodes: bool,
     /// Change the directory, and accept the loss. Otherwise show what it has, and exit with 4.
     #[arg(long)]
     yes: bool,
@@ -66,6 +77,11 @@ pub(super) async fn run(
     }
 
     let addrs = client.addr.as_ref().map(Endpoints::addrs).unwrap_or_default();
+    let node = node.with_assurances(Assurances {
+        gone: flags.gone.iter().map(|addr| addr.0.clone()).collect(),
+        longest_lease: flags.longest_lease,
+        has_no_later_nodes: flags.no_later_nodes,
+    });
     let recovery =
         node.prepare(&security::network(), &addrs, client.timeout).await.map_err(explain)?;
     for remark in recovery.remarks() {
@@ -91,7 +107,14 @@ pub(super) async fn run(
 pub(super) fn export(directory: &Directory, format: Format) -> Result<(), CliError> {
     let keys = directory.load(read_keys)?;
     for (key, entry) in &keys {
-        output::print_data(&format_entry(key, entry, Projection::Values, format))?;
+        let line = if format == Format::Json {
+            let mut object = stored_entry_to_json(key, entry, Projection::Values);
+            object[ONLY_IF_NEWER] = true.into();
+            object.to_string().into_bytes()
+        } else {
+            format_entry(key, entry, Projection::Values, format)
+        };
+        output::print_data(&line)?;
     }
     // The operator deletes the directory next, so the output may become the only copy.
     crate::output_file::sync_stdout()
@@ -143,13 +166,14 @@ impl Directory {
 
 pub(super) const EXPORT_HELP: &str = "\
 Examples:
-  synod node export --data synod-data -o json > keys.jsonl
-  synod load keys.jsonl --format json
+  synod node export --data synod-data > keys.jsonl
+  synod load keys.jsonl --format json > absent.jsonl
 
 Use this if a set was recovered from one node, and the directory of another turns up: it may hold
-writes that the recovery has lost. The output is that of `synod scan`, for the keys of the node's
-group. Loading it overwrites what was written since the recovery, so first drop the lines that you
-do not need. Transactions that were still prepared are left out.";
+writes that the recovery has lost. The output is JSON, for the keys of the node's group, without the
+transactions that were still prepared. `load` writes such a line only over an older version of its
+key. It prints the lines whose keys the store lacks, because they may have been deleted since: load
+those of them that you want.";
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -163,6 +187,7 @@ AFTER THOSE SLOTS ARE LOST. Recover only one directory, and move the others away
 nodes that cannot reach the new group would serve again.
 
 The command recovers all replicas of the node, and its usual line then starts it. Recover group 1
-first, keep the nodes of the other groups running, and pass one of them as --addr.
+first, and keep the nodes of the other groups running. Keys are then served at once, and locks once
+the leases from before the failure have run out.
 
 If no directory of a group is left, see `synod shard leave --help`.";
