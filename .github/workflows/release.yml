@@ -33,9 +33,14 @@ jobs:
     needs: [test, mutants]
     strategy:
       matrix:
-        # The oldest Linux runners, so that the binaries need no recent glibc.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm, macos-15, macos-15-intel]
+        # The container has an older glibc than the runners, so that the binaries need no recent one.
+        include:
+          - { runner: ubuntu-24.04, container: "buildpack-deps:jammy" }
+          - { runner: ubuntu-24.04-arm, container: "buildpack-deps:jammy" }
+          - { runner: macos-15 }
+          - { runner: macos-15-intel }
     runs-on: ${{ matrix.runner }}
+    container: ${{ matrix.container }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5

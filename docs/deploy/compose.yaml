@@ -9,8 +9,6 @@ x-node: &node
   command: >-
     start --listen=0.0.0.0:7001 --data=/var/lib/synod --join=db1:7001,db2:7001,db3:7001
     --certs=/etc/synod --users=/etc/synod/users.toml
-  # Once the store serves, set the id that `synod status` prints. The nodes then never found another cluster.
-  # environment: { SYNOD_CLUSTER: "" }
   # A removed node exits with 0, and stays down. The limit ends the restarts of a wrong command line.
   restart: on-failure:10
   # A node refuses writes before it reaches this limit, which holds 256 MiB of data. Without one, each

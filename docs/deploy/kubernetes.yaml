@@ -45,8 +45,12 @@ metadata:
 spec:
   serviceName: synod
   replicas: 3
-  # The store is founded only while all three are up.
+  # No pod is ready before a majority runs, so they must start together.
   podManagementPolicy: Parallel
+  # A rolling update would stop a pod although one with a lower number is not ready. README.md has the loop
+  # that restarts the pods.
+  updateStrategy:
+    type: OnDelete
   selector:
     matchLabels:
       app: synod
@@ -86,10 +90,6 @@ spec:
             # The service sends new connections to a pod for a moment after its SIGTERM.
             - --shutdown-delay=5s
           env:
-            # Once the store serves, set the id that `synod status` prints. The pods then never found
-            # another cluster, even if all of them get empty volumes.
-            # - name: SYNOD_CLUSTER
-            #   value: ""
             - name: POD
               valueFrom:
                 fieldRef:
@@ -105,7 +105,7 @@ spec:
               containerPort: 6379
             - name: https
               containerPort: 8080
-          # Ready means that the node's replicas have caught up and vote, so updates and evictions wait for that.
+          # Ready means that the node's replicas have caught up and vote, so evictions wait for that.
           readinessProbe:
             httpGet: { scheme: HTTPS, port: https, path: /ready }
             timeoutSeconds: 5
