@@ -18,11 +18,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     InitError,
-    connections::RETRY_INTERVAL,
     founding::{Answers, Decision, Description, Processes, decide, processes},
     message::{Failure, INIT_SERVICE, Reply, Request, ask_service, describe},
 };
 
+/// The time between two rounds of [`run`].
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The time limit of an [`Order`]. The founder first listens for the calls of an existing cluster.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -169,8 +169,8 @@ impl StoppedNode {
         check_others_are_down(&**network, Some(cluster), &self.files.others, timeout).await?;
 
         let mut view = self.survey(network, known, addrs, timeout).await?;
-        if self.set == FIRST_SET && !view.registry.nodes.keys().any(|node| view.is_up(*node)) {
-            let callers = self.listen_for_later_nodes(network).await?;
+        if self.set == FIRST_SET && !self.assurances.has_no_later_nodes {
+            let callers = self.listen_for_later_nodes(network, &view).await?;
             if !callers.is_empty() {
                 view = self.survey(network, view.registry, &callers, timeout).await?;
             }
@@ -200,22 +200,23 @@ impl StoppedNode {
         Ok(Recovery { node: self, remarks })
     }
 
-    /// Returns the addresses of the nodes that call this one.
+    /// Returns the addresses of the nodes that call this one. A node that is up in `view` may not know of
+    /// them either, but must do where this machine cannot listen.
     async fn listen_for_later_nodes(
         &self,
         network: &Arc<dyn Network>,
+        view: &Overview,
     ) -> Result<Vec<Addr>, RecoveryError> {
-        if self.assurances.has_no_later_nodes {
-            return Ok(Vec::new());
-        }
-        later_nodes::listen(network, &self.files.file).await.map_err(|error| {
-            RecoveryError::Unreachable(format!(
+        match later_nodes::listen(network, &self.files.file).await {
+            Ok(callers) => Ok(callers),
+            Err(_) if view.registry.nodes.keys().any(|node| view.is_up(*node)) => Ok(Vec::new()),
+            Err(error) => Err(RecoveryError::Unreachable(format!(
                 "nodes that have joined since this one stopped would be forgotten with their keys, and \
                  their calls cannot be heard at {} ({error}): run this on that machine, name a \
                  running node with --addr or, if none has joined, add --no-later-nodes",
                 self.files.file.address
-            ))
-        })
+            ))),
+        }
     }
 
     /// Asks all nodes for a newer registry than `known`. Fails if the set has gone on without this
@@ -268,6 +269,15 @@ impl Recovery {
             error => io::Error::other(error).into(),
         })
     }
+}
+
+/// Returns the id of the cluster of a stopped node.
+///
+/// # Errors
+///
+/// If the directory is in use or damaged.
+pub fn read_cluster(storage: Arc<dyn Storage>) -> Result<ClusterId, RecoveryError> {
+    Ok(Files::open(storage)?.file.registry.cluster)
 }
 
 /// Returns the keys that the group of a stopped node has served, as far as that node knows. The node

@@ -245,6 +245,9 @@ async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError
     let _stops = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     let mut child_exits = signal(SignalKind::child())?;
     let descendants = Descendants::track()?;
+    if requests.is_past_first_deadline().await {
+        return Ok(exit_code_for(Signal::KILL.as_raw()));
+    }
     let child =
         command.spawn().with_context(|| format!("cannot run {:?}", command.get_program()))?;
     let pid = Pid::from_child(&child);

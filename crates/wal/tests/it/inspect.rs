@@ -156,16 +156,8 @@ fn inspection_visits_records_up_to_corruption() {
     }
     drop(log);
 
-    let newest = fs::read_dir(dir.path())
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| {
-            let bytes = fs::read(path).unwrap();
-            let records = bytes.get(SEGMENT_HEADER_LEN..).unwrap_or_default();
-            records.iter().any(|byte| *byte != 0)
-        })
-        .max()
-        .expect("a segment with records");
+    let mut newest = dir.path().to_owned();
+    inspect_dir(dir.path(), &mut |frame| newest = dir.path().join(frame.file)).unwrap();
     let mut bytes = fs::read(&newest).unwrap();
     let fifth_record = SEGMENT_HEADER_LEN + 4 * (FRAME_HEADER_LEN + 64);
     bytes[fifth_record + FRAME_HEADER_LEN + 14] ^= 1; // A byte of its payload.

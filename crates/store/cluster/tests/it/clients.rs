@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::{Admin, Client, KeyRange};
+use cluster::{Admin, Client, KeyRange, recovery::Assurances};
 use lockmgr::{LockMode, LockSpec, Name};
 use tokio::time::{sleep, timeout};
 
@@ -106,7 +106,8 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
     simulation.kill(1).await;
     simulation.kill(2).await;
 
-    let node = open_stopped(simulation.volume(3)).unwrap();
+    let assurances = Assurances { longest_lease: Some(Duration::ZERO), ..Assurances::default() };
+    let node = open_stopped(simulation.volume(3)).unwrap().with_assurances(assurances);
     node.prepare(&simulation.network("db3"), &[], TIMEOUT).await.unwrap().save().unwrap();
     let storage = simulation.remove_volume(3);
     simulation.insert_volume(1, storage);
@@ -133,6 +134,7 @@ async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     for machine in 1..=3 {
         simulation.start(machine).await;
     }
+    simulation.init().await.unwrap();
     simulation.wait_for_layout(3, 1).await;
     simulation.hardware.repair();
 

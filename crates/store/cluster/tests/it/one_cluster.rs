@@ -16,7 +16,9 @@ async fn assert_stays_empty(simulation: &Simulation, machine: u16) {
 
 /// Waits for longer than any founding takes, and requires that `machine` is in no cluster.
 async fn assert_is_empty(simulation: &Simulation, machine: u16) {
-    let found = discover(&simulation.network("client"), &[addr(machine)], None, TIMEOUT).await;
+    sleep(TIMEOUT).await;
+    let time_limit = Duration::from_secs(1);
+    let found = discover(&simulation.network("client"), &[addr(machine)], None, time_limit).await;
     assert_matches!(found, Err(error) if error.to_string().contains("it is new"));
 }
 

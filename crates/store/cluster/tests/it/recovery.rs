@@ -248,7 +248,7 @@ async fn survivor_hears_of_the_nodes_that_have_joined_since_it_stopped() {
 
     prepare(&simulation, 3).await.unwrap().save().unwrap();
     simulation.start(3).await;
-    sleep(TIMEOUT).await;
+    sleep(Duration::from_secs(15)).await;
     let value = simulation.client().await.get(in_second_set.unwrap()).await;
     assert_eq!(value.unwrap(), Some("v".into()));
 }

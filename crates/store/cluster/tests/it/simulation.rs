@@ -201,7 +201,7 @@ impl Simulation {
 
     /// Runs `synod init`.
     pub async fn init(&self) -> Result<ClusterId, InitError> {
-        cluster::init::run(&self.network("admin"), &self.join, TIMEOUT).await
+        cluster::init::run(&self.network("admin"), &self.join, Duration::from_secs(5)).await
     }
 
     /// Cuts the power of a machine.

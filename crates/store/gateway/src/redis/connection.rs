@@ -126,13 +126,28 @@ impl Connection {
                 continue;
             }
             if let Some(reply_bytes) = self.step().await {
-                if self.session.pipeline().may_be_repeated() && self.input.has_closed(&mut reader) {
+                if self.session.pipeline().may_be_repeated()
+                    && self.input.has_closed(&mut reader)?
+                {
                     self.session.pipeline().note_repeated();
                 }
                 handled_bytes = reply_bytes;
                 continue;
             }
-            if self.is_flushed && !self.input.has_more {
+
+            // What has arrived during a long wait belongs to the same pipeline.
+            let is_overdue = self.session.pipeline().is_overdue();
+            if is_overdue
+                && !self.is_flushed
+                && self.input.pending.is_empty()
+                && !self.session.is_closing
+            {
+                handled_bytes = self.input.read_arrived(&mut reader)?;
+                if handled_bytes > 0 {
+                    continue;
+                }
+            }
+            if self.is_flushed && !self.input.has_undecoded() {
                 self.session.pipeline().end();
             }
 
@@ -320,16 +335,22 @@ impl Input {
             || self.decoder.is_inside_request()
     }
 
+    /// Reads a chunk without waiting, and returns its size.
+    fn read_arrived(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<usize> {
+        let count = self.bytes.read(reader, CHUNK_BYTES).now_or_never().transpose()?;
+        self.has_ended |= count == Some(0);
+        self.has_more = count == Some(CHUNK_BYTES);
+        Ok(count.unwrap_or(0))
+    }
+
     /// Reads what has arrived, and returns whether the client has closed the connection after that.
-    fn has_closed(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> bool {
+    fn has_closed(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<bool> {
         for _ in 0..MAX_CHUNKS_AHEAD {
-            match self.bytes.read(reader, CHUNK_BYTES).now_or_never() {
-                Some(Ok(1..)) => {}
-                Some(Ok(0) | Err(_)) => return true,
-                None => break,
+            if self.read_arrived(reader)? == 0 {
+                break;
             }
         }
-        false
+        Ok(self.has_ended)
     }
 
     fn memory(&self) -> usize {

@@ -123,7 +123,7 @@ fn list(pattern: &Glob) -> Reply {
 fn describe(spec: &Spec) -> Reply {
     let flags = match (spec.kind, spec.role) {
         (Kind::Script, _) => vec![Reply::status("movablekeys")],
-        (Kind::Data | Kind::Listing, Role::Read) => vec![Reply::status("readonly")],
+        (Kind::Data | Kind::Listing, Role::Monitor | Role::Read) => vec![Reply::status("readonly")],
         (Kind::Data | Kind::Listing, _) => vec![Reply::status("write")],
         (Kind::Connection | Kind::Control, _) => Vec::new(),
     };

@@ -66,6 +66,10 @@ impl Pipeline {
         }
     }
 
+    pub(super) fn is_overdue(&self) -> bool {
+        self.is_overdue
+    }
+
     /// Returns whether the client may have given up, and sent the pipeline again on another connection.
     pub(super) fn may_be_repeated(&self) -> bool {
         !self.is_overdue && self.silent_since.elapsed() > REPLY_TIME

@@ -260,7 +260,7 @@ impl Queue {
             Ok(replies) => replies.into_iter().map(Ok).collect(),
             // No block may fail for what another has done. So the jobs stay in the queue, and the
             // transactions get smaller until the block that causes the error runs alone.
-            Err(error) if chosen > 1 && (is_refused_for_content(&error) || is_refusal(&error)) => {
+            Err(error) if chosen > 1 && may_be_of_one_block(&error) => {
                 state.max_blocks = chosen / 2;
                 return;
             }
@@ -455,6 +455,13 @@ async fn execute(
         }
     }
     Ok((transaction, block_replies))
+}
+
+/// Returns whether a transaction without one of its blocks might not get `error`.
+fn may_be_of_one_block(error: &Error) -> bool {
+    is_refused_for_content(error)
+        || is_refusal(error)
+        || matches!(error, Error::Store(net::ClientError::Unavailable(_)))
 }
 
 /// Returns whether a transaction was refused for what it contains. Nothing was applied, and a transaction

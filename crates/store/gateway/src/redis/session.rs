@@ -527,7 +527,9 @@ impl Session {
         args: &[Bytes],
         user: Arc<Permissions>,
     ) -> Result<Reply, Reply> {
-        let listing = self.listing(user, Deadline::NONE).await?;
+        let is_flush = matches!(name, "flushdb" | "flushall");
+        let deadline = if is_flush { Deadline::NONE } else { self.pipeline.deadline() };
+        let listing = self.listing(user, deadline).await?;
         match (name, &args[1..]) {
             ("flushdb" | "flushall", [mode]) if !matches!(&*option(mode), "sync" | "async") => {
                 Err(syntax_error())
@@ -535,7 +537,10 @@ impl Session {
             ("flushdb" | "flushall", [_, _, ..]) => Err(syntax_error()),
             ("flushdb", _) => self.flush(&listing).await,
             ("flushall", _) => self.flush(&Listing { db: None, ..listing }).await,
-            _ => listing.read(name, args, &self.context.cursors).await.map_err(listing_failure),
+            _ => {
+                let read = deadline.limit(listing.read(name, args, &self.context.cursors)).await;
+                read.ok_or_else(too_late)?.map_err(listing_failure)
+            }
         }
     }
 

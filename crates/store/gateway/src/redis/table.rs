@@ -86,7 +86,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     read("pttl", 2, ONE),
     read("expiretime", 2, ONE),
     read("pexpiretime", 2, ONE),
-    read("ping", -1, NONE),
+    Spec { role: Role::Monitor, ..read("ping", -1, NONE) },
     read("echo", 2, NONE),
     read("time", 1, NONE),
     write("setnx", 3, ONE),

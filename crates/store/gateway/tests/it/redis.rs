@@ -242,19 +242,21 @@ async fn scan_finds_every_key_also_with_the_cursor_of_another_gateway() {
 #[tokio::test]
 async fn key_of_database_0_cannot_lie_in_another_database() {
     let (_cluster, _served, mut redis) = start().await;
-    check(
-        &mut redis,
-        r#"
-        set "\xff\x64\x01k" 1 => -ERR a key that begins with the bytes FF 64 01 ...
-        get "\xff\x64\x0fk" => -ERR a key that begins with the bytes FF 64 01 ...
-        mset "\xff\x64\x00k" 1 "\xff\x64\x10k" 1 "\xff\x64" 1 => +OK
-        dbsize => :3
-        select 1 => +OK
-        set "\xff\x64\x02k" 1 => +OK
-        copy "\xff\x64\x02k" "\xff\x64\x02k" db 0 => -ERR a key that begins with ...
-        dbsize => :1"#,
-    )
-    .await;
+    let refusal = "-ERR a key that begins with the bytes FF 64 01";
+    for (inline, start) in [
+        (r#"set "\xff\x64\x01k" 1"#, refusal),
+        (r#"get "\xff\x64\x0fk""#, refusal),
+        (r#"mset "\xff\x64\x00k" 1 "\xff\x64\x10k" 1 "\xff\x64" 1"#, "+OK"),
+        ("dbsize", ":3"),
+        ("select 1", "+OK"),
+        (r#"set "\xff\x64\x02k" 1"#, "+OK"),
+        (r#"copy "\xff\x64\x02k" "\xff\x64\x02k" db 0"#, refusal),
+        ("dbsize", ":1"),
+    ] {
+        redis.send(format!("{inline}\r\n").as_bytes()).await;
+        let reply = redis.reply().await.unwrap();
+        assert!(reply.starts_with(start), "{inline}: {reply}");
+    }
 }
 
 #[tokio::test]

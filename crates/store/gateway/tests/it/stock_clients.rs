@@ -25,13 +25,14 @@ async fn answered_in_time(redis: &mut Lines, commands: &[&str]) -> Vec<String> {
 
 #[virtual_time::test]
 async fn each_kind_of_write_is_answered_in_time_while_the_store_is_silent() {
-    let pipelines: [&[&str]; 6] = [
+    let pipelines: [&[&str]; 7] = [
         &["INCR n"],
         &["INCRBYFLOAT n 1"],
         &["MULTI", "INCR n", "APPEND k v", "EXEC"],
         &["INCR n"; 300],
-        &["INCR n", "PING", "GET k", "WATCH k", "INCRBYFLOAT n 1"],
-        &["SET lock me NX", "PING", "SET lock me NX"],
+        &["INCR n", "DBSIZE"],
+        &["INCR n", "SELECT 0", "GET k", "WATCH k", "INCRBYFLOAT n 1"],
+        &["SET lock me NX", "SELECT 0", "SET lock me NX"],
     ];
     for pipeline in pipelines {
         let site = Site::start().await;
@@ -42,6 +43,27 @@ async fn each_kind_of_write_is_answered_in_time_while_the_store_is_silent() {
             answered_in_time(&mut redis, pipeline).await;
         }
     }
+}
+
+#[virtual_time::test]
+async fn pipeline_that_arrives_in_parts_has_one_time_limit() {
+    let site = Site::start().await;
+    let mut redis = site.redis().await;
+    site.faults.isolate("gateway");
+
+    let sent_at = Instant::now();
+    for _ in 0..2 {
+        redis.send("INCR n").await;
+        sleep(Duration::from_millis(1)).await;
+    }
+    for _ in 0..2 {
+        redis.next().await.unwrap();
+    }
+    assert!(sent_at.elapsed() <= REPLY_TIME, "{:?}", sent_at.elapsed());
+
+    site.faults.rejoin("gateway");
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(redis.call("SET k w").await.unwrap(), "+OK");
 }
 
 #[virtual_time::test]
@@ -117,7 +139,7 @@ async fn pipeline_begins_with_tryagain_only_if_none_of_it_runs() {
     let mut redis = site.redis().await;
     site.faults.isolate("gateway");
     for (second, code) in
-        [("EXISTS k", "-TRYAGAIN not applied"), ("PING", "-UNAVAILABLE not applied")]
+        [("EXISTS k", "-TRYAGAIN not applied"), ("SELECT 0", "-UNAVAILABLE not applied")]
     {
         let first = redis.call(&format!("GET k\r\n{second}")).await.unwrap();
         assert!(first.starts_with(code), "{first}");

@@ -34,10 +34,9 @@ use crate::{
     service::Service,
     store::{Client, Need, StoreAddr},
 };
-use merge::{Counts, Exported};
+pub(crate) use merge::Condition;
+use merge::{Counts, Merge};
 
-/// The field by which `synod node export` marks its lines.
-pub(crate) const ONLY_IF_NEWER: &str = "only_if_newer";
 const MAX_BATCH_LINES: usize = 256;
 /// The size limit for the keys and values of a batch. A larger line is sent on its own.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -147,7 +146,7 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
 
     let file = flags.file.clone();
     let input_format = flags.format;
-    let (sender, exported) = oneshot::channel();
+    let (sender, merge) = oneshot::channel();
     let read = move |batches: &mut Batches| {
         let _ = sender.send(read_lines(&file, input_format, layer, batches)?);
         Ok(())
@@ -166,19 +165,16 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
         return Err(CliError::new(exit, message));
     }
 
-    let exported = exported.await.expect("the input was read");
-    if !exported.is_empty() {
+    let merge = merge.await.expect("the input was read");
+    if !merge.is_empty() {
         let store = client.require(Feature::Expiry).await?;
-        let Counts { written, kept, absent } = exported.merge(store.txn2pc()).await?;
-        // Standard output has the absent keys.
-        eprintln!(
-            "loaded {} lines, and kept {kept} keys that are as new in the store",
-            lines + written
-        );
-        if absent > 0 {
+        let Counts { written, kept, undecided } = merge.run(store.txn2pc()).await?;
+        // Standard output has the undecided lines.
+        eprintln!("loaded {} lines; {kept} keys are as new in the store", lines + written);
+        if undecided > 0 {
             eprintln!(
-                "the {absent} printed keys were NOT loaded: the store lacks them, so they may have \
-                 been deleted; load those of these lines that you want"
+                "the {undecided} printed lines were NOT loaded, because their keys may have been \
+                 deleted or written since: load those of them that you want"
             );
         }
         return Ok(());
@@ -289,13 +285,13 @@ async fn write_batches(
     Ok(lines)
 }
 
-/// Pushes the lines of `file`, up to the first invalid line. Returns the exported ones instead.
+/// Pushes the lines of `file`, up to the first invalid line. Returns those with a condition instead.
 fn read_lines(
     file: &Path,
     input_format: InputFormat,
     layer: Service,
     batches: &mut Batches,
-) -> Result<Exported, CliError> {
+) -> Result<Merge, CliError> {
     let input: Box<dyn Read> = if file == Path::new("-") {
         Box::new(std::io::stdin())
     } else {
@@ -303,7 +299,7 @@ fn read_lines(
     };
     let (mut input, line_end) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
 
-    let mut exported = Exported::default();
+    let mut merge = Merge::default();
     let mut line_number = 0_u64;
     loop {
         line_number += 1;
@@ -320,17 +316,17 @@ fn read_lines(
         }
 
         match &line[..] {
-            b"" => return Ok(exported),
+            b"" => return Ok(merge),
             b"\n" => {}
             _ => {
-                let Line { put, exported_version } = parse_line(line, input_format, layer)
-                    .map_err(|error| {
+                let Line { put, condition } =
+                    parse_line(line, input_format, layer).map_err(|error| {
                         CliError::new(error.exit, format!("line {line_number}: {error}"))
                     })?;
-                match exported_version {
-                    Some(version) => {
+                match condition {
+                    Some((condition, version)) => {
                         let Put { key, value, deadline } = put;
-                        exported.add(key, Entry { value, version, deadline });
+                        merge.add(key, Entry { value, version, deadline }, condition);
                     }
                     None => batches.push(put)?,
                 }
@@ -385,8 +381,8 @@ fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, L
 /// A line of the input.
 struct Line {
     put: Put,
-    /// The key's version, if the line is written only over an older one.
-    exported_version: Option<Version>,
+    /// When the line is written, if not always, and the version that it had.
+    condition: Option<(Condition, Version)>,
 }
 
 fn parse_line(
@@ -399,7 +395,7 @@ fn parse_line(
 
     let line = Bytes::from(line);
     let parsed = match input_format {
-        InputFormat::Tsv => parse_tsv(&line).map(|put| Line { put, exported_version: None }),
+        InputFormat::Tsv => parse_tsv(&line).map(|put| Line { put, condition: None }),
         InputFormat::Json => parse_json(&line),
     };
     let parsed = parsed.map_err(CliError::usage)?;
@@ -443,12 +439,8 @@ fn parse_json(line: &[u8]) -> Result<Line, &'static str> {
         }
     };
 
-    let mut exported_version = None;
-    if object[ONLY_IF_NEWER] == true {
-        let version = object["version"].as_str().and_then(|text| text.parse().ok());
-        exported_version = Some(Version(version.ok_or("only_if_newer needs a version")?));
-    }
-    Ok(Line { put: Put { key, value, deadline }, exported_version })
+    let condition = Condition::parse(&object)?;
+    Ok(Line { put: Put { key, value, deadline }, condition })
 }
 
 pub(crate) const HELP: &str = "\
@@ -460,5 +452,5 @@ The last line for a key wins. If the load stops, repeat it: that is harmless as 
 client writes these keys. A byte order mark is removed, and so are carriage returns if every line
 ends with one.
 
-A line of `synod node export` is written only over an older version of its key. If the store lacks
-the key, the line is printed instead.";
+A line of `synod node export` is written only over an older version of its key. If that cannot be
+told, as for a key that the store lacks, the line is printed instead.";

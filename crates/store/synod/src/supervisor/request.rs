@@ -99,6 +99,17 @@ impl Requests {
         self.leftovers
     }
 
+    /// Reads the first request, which is a deadline. It has passed if `lock with` was paused after the grant.
+    pub(super) async fn is_past_first_deadline(&mut self) -> bool {
+        let mut bytes = [0; REQUEST_BYTES];
+        if self.pipe.read_exact(&mut bytes).await.is_ok()
+            && let Request::Deadline(deadline) = Request::decode(bytes)
+        {
+            self.deadline = Some(deadline);
+        }
+        self.deadline.is_none_or(|deadline| deadline <= system_time())
+    }
+
     /// Waits until the command must be signalled. Cancel safe.
     pub(super) async fn next_stop(&mut self) -> Stop {
         loop {

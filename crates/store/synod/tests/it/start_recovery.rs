@@ -262,9 +262,19 @@ fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
     // Only the operator knows which of the absent keys were deleted.
     let absent = json_lines(&absent);
     assert_eq!(absent.iter().map(|line| &line["key"]).collect::<Vec<_>>(), ["deleted", "lost"]);
-    std::fs::write(cluster.path("wanted.jsonl"), absent[1].to_string()).unwrap();
-    cluster.run_ok("load wanted.jsonl --format json");
-    assert_eq!(cluster.run_ok("get lost"), "v");
+    let wanted: String = absent.iter().map(|line| format!("{line}\n")).collect();
+    std::fs::write(cluster.path("wanted.jsonl"), wanted).unwrap();
+    put(&cluster, "deleted", "again");
+    let undecided = json_lines(&cluster.run_ok("load wanted.jsonl --format json"));
+    assert_eq!(cluster.run_ok("mget deleted lost"), "deleted\tagain\nlost\tv");
+    assert_eq!(undecided.len(), 1);
+
+    // The versions of another cluster decide nothing.
+    let other = Machines::launch(1);
+    put(&other, "changed", "other");
+    std::fs::copy(cluster.path("keys.jsonl"), other.path("keys.jsonl")).unwrap();
+    assert_eq!(json_lines(&other.run_ok("load keys.jsonl --format json")).len(), 5);
+    assert_eq!(other.run_ok("scan"), "changed\tother");
 }
 
 #[test]

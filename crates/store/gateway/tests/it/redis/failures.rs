@@ -110,7 +110,7 @@ async fn shutdown_answers_the_running_pipeline() {
     for node in &cluster.nodes {
         faults.cut(node.addr(), "gateway");
     }
-    redis.send(b"set a second\r\nping\r\nincr n\r\n").await;
+    redis.send(b"set a second\r\nselect 0\r\nincr n\r\n").await;
     let applied = async {
         while cluster.client.get("a").await.unwrap().unwrap() != "second" {
             sleep(Duration::from_millis(5)).await;
@@ -124,7 +124,7 @@ async fn shutdown_answers_the_running_pipeline() {
         faults.clear();
     };
     tokio::join!(served.gateway.shutdown(), within_timeout(answer_once_the_port_is_closed));
-    for expected in ["+OK", "+PONG", ":1"] {
+    for expected in ["+OK", "+OK", ":1"] {
         assert_eq!(redis.reply().await.unwrap(), expected);
     }
     assert_eq!(redis.reply().await, None);

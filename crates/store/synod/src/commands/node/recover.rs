@@ -6,17 +6,17 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use clap::Args;
 use cluster::{
     Projection, RecoveryError,
-    recovery::{Assurances, ReplicaSummary, StoppedNode, read_keys},
+    recovery::{Assurances, ReplicaSummary, StoppedNode, read_cluster, read_keys},
     storage::{self, Storage},
 };
 use net::HostPort;
 use serde_json::json;
 
 use crate::{
-    commands::{load::ONLY_IF_NEWER, start::node_error},
+    commands::{load::Condition, start::node_error},
     data_dir,
     endpoints::Endpoints,
-    entries::{format_entry, stored_entry_to_json},
+    entries::format_entry,
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     loading::LoadGuard,
@@ -105,12 +105,11 @@ pub(super) async fn run(
 }
 
 pub(super) fn export(directory: &Directory, format: Format) -> Result<(), CliError> {
-    let keys = directory.load(read_keys)?;
+    let (cluster, keys) =
+        directory.load(|storage| Ok((read_cluster(Arc::clone(&storage))?, read_keys(storage)?)))?;
     for (key, entry) in &keys {
         let line = if format == Format::Json {
-            let mut object = stored_entry_to_json(key, entry, Projection::Values);
-            object[ONLY_IF_NEWER] = true.into();
-            object.to_string().into_bytes()
+            Condition::Exported(cluster).line(key, entry)
         } else {
             format_entry(key, entry, Projection::Values, format)
         };
@@ -167,7 +166,7 @@ impl Directory {
 pub(super) const EXPORT_HELP: &str = "\
 Examples:
   synod node export --data synod-data > keys.jsonl
-  synod load keys.jsonl --format json > absent.jsonl
+  synod load keys.jsonl --format json > undecided.jsonl
 
 Use this if a set was recovered from one node, and the directory of another turns up: it may hold
 writes that the recovery has lost. The output is JSON, for the keys of the node's group, without the
