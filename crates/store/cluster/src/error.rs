@@ -135,8 +135,8 @@ pub enum InitError {
     },
     /// A node belongs to a cluster.
     #[error(
-        "nothing was founded: {address} belongs to cluster {cluster} already, and empty nodes join \
-         that by themselves"
+        "nothing was founded: {address} belongs to cluster {cluster} already. Empty nodes join \
+         that by themselves or, if it has lost most of its disks, after `synod node recover`"
     )]
     Exists {
         /// The node's address.

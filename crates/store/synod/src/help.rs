@@ -114,9 +114,8 @@ fn advise_command(parent: &str, word: &str) -> Option<String> {
         }
         ("lock", "status", _) => "use `synod status`".to_owned(),
         ("lock", "serve", _) => "use `synod serve lockmgr`, or `synod start`".to_owned(),
-        ("synod", "init" | "bootstrap", _) => {
-            "`synod start` creates its directory, and `synod serve` does with --bootstrap"
-                .to_owned()
+        ("synod", "bootstrap", _) => {
+            "use `synod init` after `synod start`, or `synod serve` with --bootstrap".to_owned()
         }
         _ => synonym(parent, word)?.to_owned(),
     })

@@ -154,7 +154,7 @@ impl Sides {
     async fn write_into_silence(&self, redis: &mut Redis) -> Option<String> {
         let replies = redis.pipeline(&[self.write_to_both(2), format!("GET {}c", self.up)]).await;
         match &replies[0] {
-            Reply::Error(error) if error.starts_with("TRYAGAIN") => None,
+            reply if reply.is_unavailable() => None,
             Reply::Error(error) if error.starts_with("UNKNOWN") => {
                 Some(error.rsplit(' ').next().expect("it ends with the handle").to_owned())
             }
@@ -302,7 +302,7 @@ async fn repeat(gateway: &InProcess, request: Request) {
         match &request {
             Request::Redis(command) => {
                 let reply = redis.call(command).await;
-                let has_failed = reply.is_error("TRYAGAIN") || reply.is_error("UNKNOWN");
+                let has_failed = reply.is_unavailable() || reply.is_error("UNKNOWN");
                 assert!(has_failed, "{command} gets {reply:?}");
             }
             Request::Http { line, body } => {

@@ -303,7 +303,7 @@ impl User<'_> {
 
 /// Returns what the manual says that the reply of a command or of `EXEC` means.
 fn redis_outcome(reply: &Reply) -> Outcome {
-    if reply.is_error("TRYAGAIN not applied") || reply.is_error("OOM not applied") {
+    if reply.is_unavailable() || reply.is_error("OOM not applied") {
         Outcome::NotApplied
     } else if reply.is_error("UNKNOWN may have been applied") {
         Outcome::Unknown

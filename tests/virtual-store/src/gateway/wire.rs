@@ -28,6 +28,11 @@ impl Reply {
     pub fn is_error(&self, start: &str) -> bool {
         matches!(self, Self::Error(error) if error.starts_with(start))
     }
+
+    /// Returns whether the store could not be used, so the command was not applied.
+    pub fn is_unavailable(&self) -> bool {
+        self.is_error("TRYAGAIN not applied") || self.is_error("UNAVAILABLE not applied")
+    }
 }
 
 /// A connection to the Redis server.

@@ -53,6 +53,11 @@ pub(crate) enum RoleName {
 pub(crate) fn run(command: UserCommand, format: Format) -> Result<(), CliError> {
     let UserCommand::Add { name, users, role, prefix, scripts } = command;
     let role = match role {
+        RoleName::Monitor if scripts || !prefix.is_empty() => {
+            return Err(CliError::usage(
+                "the role `monitor` reaches no key: omit --prefix and --scripts, or use --role read",
+            ));
+        }
         RoleName::Monitor => Role::Monitor,
         RoleName::Read => Role::Read,
         RoleName::Write => Role::Write,

@@ -361,6 +361,10 @@ fn new_node_and_its_clients_say_for_whom_it_waits() {
     log.wait_for_output("is its volume missing");
     log.wait_for_output("waits for `synod init`");
     let id = cluster.run_ok("init --timeout 1m");
+    assert!(
+        !cluster.run_ok("shard groups -o plain").is_empty(),
+        "`init` waits for the first group"
+    );
     cluster.wait_until_ready(1..=2);
     assert_fails(&cluster.run("init"), EXIT_REFUSED, &format!("belongs to cluster {id}"));
     assert_fails(&cluster.run(&format!("init --cluster {id}")), EXIT_USAGE, "omit it");

@@ -58,7 +58,7 @@ impl Run {
                 Some(sum) if sum.starts_with(':') => {
                     assert!(sums.borrow_mut().insert(sum.to_owned()));
                 }
-                Some(error) => assert!(error.starts_with("-TRYAGAIN"), "{error}"),
+                Some(error) => assert!(error.contains(" not applied: "), "{error}"),
             }
             reply.is_some()
         };
@@ -128,7 +128,7 @@ impl Run {
 
             let finished = match reply.split(' ').next().unwrap() {
                 "-UNKNOWN" => operation,
-                "-TRYAGAIN" => operation.failed(now()),
+                "-TRYAGAIN" | "-UNAVAILABLE" => operation.failed(now()),
                 _ if reply.starts_with('*') && !reply.contains("-ERR") => {
                     operation.completed(now(), ReturnValue::Done)
                 }
