@@ -14,9 +14,10 @@ const MAX_SUMMARY_WORDS: usize = 25;
 
 /// The verbs that a help text may start with. Add one when you need it.
 const HELP_VERBS: &str = "Acquire Add Admit Advertise Allow Append Build Change Check Connect Continue \
-    Create Delete Enable Exit Export Format Generate Give Host Include Inject Inspect Join Keep Kill List \
-    Listen Load Make Measure Move Pass Print Promote Put Read Remove Replace Resolve Retry Rewrite Run \
-    Save Search Select Serve Set Show Skip Split Start Stop Sync Take Turn Use Verify Wait Write";
+    Create Delete Enable Exit Export Format Found Generate Give Grant Host Include Inject Inspect Join Keep \
+    Kill List Listen Load Make Measure Move Pass Print Promote Put Read Release Remove Replace Resolve \
+    Retry Rewrite Run Save Search Select Serve Set Show Skip Split Start Stop Sync Take Turn Use Verify \
+    Wait Write";
 
 /// The traits whose types make up a command line.
 const CLAP_TRAITS: [&str; 3] = ["Parser", "Args", "Subcommand"];

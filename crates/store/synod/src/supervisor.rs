@@ -40,6 +40,7 @@ use tokio::{
 };
 
 use crate::error::CliError;
+pub(crate) use request::Leftovers;
 use request::{Request, Requests, Stop};
 
 /// The program name under which the binary acts as the supervisor. It does not contain `synod`, so
@@ -118,15 +119,6 @@ pub(crate) fn this_program() -> io::Result<Command> {
 /// Returns the exit code by which a shell reports death by this signal.
 pub(crate) fn exit_code_for(signal: i32) -> i32 {
     128 + signal
-}
-
-/// What becomes of the processes that a command leaves behind when it ends by itself.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Leftovers {
-    /// They count as the command, until they have ended too.
-    Await,
-    /// They run on unsupervised.
-    Ignore,
 }
 
 /// A command that runs under a supervisor. Dropping this kills the command.

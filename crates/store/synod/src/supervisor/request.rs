@@ -12,8 +12,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::Leftovers;
-
 /// The size of a request: a byte for its kind, and a number. A pipe takes so few bytes all at once.
 const REQUEST_BYTES: usize = 1 + size_of::<u64>();
 
@@ -23,6 +21,15 @@ pub(super) enum Request {
     /// Kill all at this [`system_time`]. A span would be wrong if the sender paused before it wrote.
     Deadline(Duration),
     IgnoreLeftovers,
+}
+
+/// What becomes of the processes that a command leaves behind when it ends by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leftovers {
+    /// They count as the command, until they have ended too.
+    Await,
+    /// They run on unsupervised.
+    Ignore,
 }
 
 /// A reason to signal the command.

@@ -43,7 +43,7 @@ pub(crate) struct RecoverFlags {
     /// Take the machines at these addresses as gone for good, so that their names need not resolve.
     #[arg(long, value_name = "ADDR,...", value_delimiter = ',')]
     gone: Vec<HostPort>,
-    /// Do not listen at the node's address for others, because none has joined since it stopped.
+    /// Skip listening at the node's address for others, because none has joined since it stopped.
     #[arg(long)]
     no_later_nodes: bool,
     /// Change the directory, and accept the loss. Otherwise show what it has, and exit with 4.
