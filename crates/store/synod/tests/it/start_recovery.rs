@@ -146,9 +146,9 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
         summary["groups"] == 2 && summary["installed"] == true
     });
     cluster.lose(&[1, 2]);
-    // Nothing in the survivor's directory leads to the other nodes, so it needs `--addr`.
+    // Nothing in the survivor's directory leads to the other nodes, but they call its address.
     let output = cluster.run(&format!("node recover --data data-3 --addr {}", cluster.addr(1)));
-    assert!(stderr(&output).contains("no other node answers"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("nodes 1, 2, 3, 4, 5, 6, 7"), "{}", stderr(&output));
     assert!(!recover(&mut cluster, 3).contains("no other node answers"));
     cluster.start([1]);
     wait_until_healthy(&cluster, 6);
