@@ -54,6 +54,7 @@ pub(crate) fn limit_up_to(max_bytes: u64) -> MemoryLimit {
     let limit = Arc::clone(&bytes);
     let mut read_resident = move || {
         let resident = this_process(system.as_mut()?)?.memory();
+        let resident = resident.saturating_sub(program_bytes().unwrap_or(0));
         limit_huge_pages(limit(), resident);
         Some(resident)
     };
@@ -112,6 +113,14 @@ fn machine_bytes() -> Option<u64> {
     let mut system = System::new().ok()?;
     system.refresh_memory();
     Some(system.total_memory()).filter(|bytes| *bytes > 0)
+}
+
+/// Returns the resident pages of the program's files, which only Linux reports. It drops them before it
+/// kills a process. Counting them would keep a small node full although it is idle.
+fn program_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.split_once("RssFile:")?.1.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? << 10)
 }
 
 /// Turns transparent huge pages off once half of the memory is in use. They make a node faster, but Linux
