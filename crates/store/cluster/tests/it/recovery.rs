@@ -286,4 +286,13 @@ async fn add_second_set(simulation: &mut Simulation) {
         simulation.start(machine).await;
         simulation.wait_for_layout(machine.into(), usize::from(machine / 3)).await;
     }
+
+    // A shard that is still on its way would be lost with the first set.
+    let first_set = simulation.admin().await.first_set();
+    let master = shardmaster::Connections::new(simulation.network("operator"), first_set, 0);
+    let mut master = shardmaster::Client::new(master, 0);
+    let latest = master.map(None).await.unwrap();
+    assert!(latest.groups.contains_key(&Gid(2)));
+    assert!(master.wait_until_installed(latest.num, TIMEOUT).await.unwrap());
+    sleep(Duration::from_millis(200)).await;
 }
