@@ -51,6 +51,7 @@ pub(super) async fn serve(
         input: Input::default(),
         output: Buffer::default(),
         is_flushed: true,
+        has_rest: false,
         anonymous: None,
         cut_off: shared.cut_off.token(),
     };
@@ -76,6 +77,8 @@ struct Connection {
     output: Buffer,
     /// Whether the reply to each command that has begun is sent.
     is_flushed: bool,
+    /// Whether the next request had arrived before the previous one was answered.
+    has_rest: bool,
     /// `None` while the client is logged in.
     anonymous: Option<Anonymous>,
     /// Tells the connection that the gateway reaches no group.
@@ -236,14 +239,15 @@ impl Connection {
             // and so would not send that command to another node.
             self.session.is_closing = true;
         } else if !self.input.pending.is_empty() {
-            let place =
-                Place { may_be_first: self.is_flushed, has_more: self.input.has_undecoded() };
+            let may_be_first = self.is_flushed && !self.has_rest;
+            let place = Place { may_be_first, has_more: self.input.has_undecoded() };
             self.is_flushed = false;
             if let Some(anonymous) = &mut self.anonymous {
                 anonymous.commands += 1;
             }
             Box::pin(self.session.step(&mut self.input.pending, place, &mut replies)).await;
             self.output.push(&replies);
+            self.has_rest = !self.input.pending.is_empty();
         } else if let Some(error) = self.input.error.clone() {
             self.close_with(&error);
         } else if self.input.has_ended {

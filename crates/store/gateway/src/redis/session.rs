@@ -55,7 +55,7 @@ pub(super) struct Session {
 /// Where the pending requests stand in their pipeline.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
-    /// Whether all earlier requests are answered.
+    /// Whether the client may have had all earlier replies when it sent them.
     pub(super) may_be_first: bool,
     /// Whether further requests are arriving.
     pub(super) has_more: bool,

@@ -148,6 +148,19 @@ async fn pipeline_begins_with_tryagain_only_if_none_of_it_runs() {
 }
 
 #[virtual_time::test]
+async fn later_reply_of_a_pipeline_is_tryagain_although_the_earlier_ones_were_sent() {
+    let site = Site::start().await;
+    let mut redis = site.redis().await;
+    site.faults.delay("gateway", "node", Duration::from_millis(800));
+    redis.send("SET k v\r\nKEYS k\r\nSELECT 0").await;
+    assert_eq!(redis.next().await.unwrap(), "+OK");
+
+    site.faults.isolate("gateway");
+    let second = redis.next().await.unwrap();
+    assert!(second.starts_with("-TRYAGAIN not applied"), "{second}");
+}
+
+#[virtual_time::test]
 async fn event_source_is_told_to_reconnect_where_others_get_503() {
     let site = Site::start().await;
     site.redis().await;
