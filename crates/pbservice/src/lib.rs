@@ -28,8 +28,8 @@
 //!   network partition.
 //! - **At most once.** A retried command takes effect once, also across failovers. Sessions are
 //!   replicated with the data.
-//! - **Optionally durable.** With [`Config::durable`], acknowledged writes survive simultaneous
-//!   power loss on both servers.
+//! - **Durable,** unless the storage is in memory: acknowledged writes survive simultaneous power
+//!   loss on both servers.
 //! - **Bounded.** Queues, batches, chunks and the session table have limits.
 //!
 //! # Assumptions

@@ -56,15 +56,16 @@ pub type ServerNode = RunningNode<ReplicaHandle>;
 
 /// Recovers a server from its log and starts it.
 ///
-/// An empty [`Config::addr`] is replaced by the listen address. [`Config::is_durable`] is set if
-/// the log is a [`wal::FileLog`]. With a log of your own, set it yourself, or the server saves nothing.
+/// An empty [`Config::addr`] is replaced by the listen address. [`Config::is_durable`] is set unless
+/// the storage is [in memory](NodeStorage::in_memory).
 ///
 /// # Errors
 ///
 /// Fails if the log cannot be decoded, or the node id or address is unusable.
 pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode, OpenError> {
     let NodeOptions { network, addr, view_addr, storage } = options;
-    let NodeStorage { log, recovered, seed, wal, cluster, .. } = storage.check_log()?;
+    let NodeStorage { log, recovered, seed, wal, cluster, is_in_memory, .. } =
+        storage.check_log()?;
     let me = config.me;
     if me == config.view_service {
         let reason = format!("{me} is reserved for the view service; servers are numbered from 1");
@@ -81,9 +82,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
         return Err(OpenError::Config(reason));
     }
 
-    if wal.is_some() {
-        config.is_durable = true;
-    }
+    config.is_durable |= !is_in_memory;
     let (core, saved) = record::replay(recovered.first_lsn, recovered.records, |records| {
         Replica::recover(config, records)
     })?;

@@ -1,17 +1,25 @@
 //! Durable servers: acknowledged writes survive power loss on one or all nodes.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, mpsc},
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use layer_suites::{Parts, TestCluster};
-use net::TcpNetwork;
-use pbservice::{NodeStorage, Record, ServerRole};
-use protocol::{NodeId, Rng};
+use net::{Addr, TcpNetwork};
+use pbservice::{
+    Config, NodeStorage, Record, ServerRole,
+    server::{self, NodeOptions},
+};
+use protocol::{Gid, Log, Lsn, NodeId, Rng};
 use simulator::b;
 use tokio::{task::JoinSet, time::Instant};
 use viewservice::{SERVICE_NODE, View};
-use wal::SimDisk;
+use wal::{MemoryLog, SimDisk, storage::OpenedLog};
 
 use super::recorder::{Recorder, RecordingClient};
 
@@ -192,4 +200,43 @@ async fn first_primary_logs_initialization_once() {
 
 fn is_init(record: &Record) -> bool {
     matches!(record, Record::StartedEmpty(_))
+}
+
+/// A log that is not the one of `wal`. It passes each record to the test.
+struct OwnLog(MemoryLog, mpsc::Sender<Vec<u8>>);
+
+impl Log for OwnLog {
+    fn append(&mut self, record: &[u8]) {
+        self.0.append(record);
+        self.1.send(record.to_vec()).expect("the test is running");
+    }
+
+    fn submit(&mut self) {
+        self.0.submit();
+    }
+
+    fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
+        self.0.poll_durable(cx)
+    }
+
+    fn truncate_prefix(&mut self, _first_needed: Lsn) {}
+}
+
+#[virtual_time::test]
+async fn server_on_another_log_is_durable_by_default() {
+    let cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
+    let (sender, records) = mpsc::channel();
+    let log = OwnLog(MemoryLog::default(), sender);
+    let open = |_| Ok(OpenedLog { log, first_lsn: Lsn(1), records: Vec::new() });
+    let options = NodeOptions {
+        network: cluster.network("n1"),
+        addr: Addr::any(),
+        view_addr: cluster.view_addr(),
+        storage: NodeStorage::open_custom(Arc::new(SimDisk::new()), NodeId(1), Gid::NONE, open)
+            .expect("open storage"),
+    };
+    let _server = server::open(Config::new(NodeId(1), ""), options).await.expect("open server");
+
+    cluster.pb_client(1).put(b("k"), b("saved")).await.expect("put");
+    assert!(records.try_iter().any(|record| record.windows(5).any(|bytes| bytes == b"saved")));
 }

@@ -56,6 +56,8 @@ pub struct NodeStorage {
     /// The size of the replica's state at which its group refuses writes. Ignored if `wal` is
     /// `None`.
     pub quota_bytes: u64,
+    /// Whether all is lost when the process exits.
+    pub is_in_memory: bool,
 }
 
 impl NodeStorage {
@@ -115,6 +117,7 @@ impl NodeStorage {
             snapshot_executor: SnapshotExecutor::Thread,
             seed: identity.incarnation ^ (u64::from(node.0) << 48) ^ identity.disk.0,
             quota_bytes: DEFAULT_QUOTA_BYTES,
+            is_in_memory: false,
         };
         storage.cluster.create(group, storage.has_records())?;
         Ok(storage)
@@ -153,6 +156,7 @@ impl NodeStorage {
             recovered: Recovered { first_lsn, records },
             snapshots: Arc::new(snapshots),
             cluster,
+            is_in_memory: false,
             ..Self::in_memory(random_disk_id().0)
         };
         storage.cluster.create(group, storage.has_records())?;
@@ -200,6 +204,7 @@ impl NodeStorage {
             cluster: Arc::new(cluster.expect("an empty disk has no corrupt file")),
             wal: None,
             quota_bytes: DEFAULT_QUOTA_BYTES,
+            is_in_memory: true,
         }
     }
 }
