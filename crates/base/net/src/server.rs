@@ -274,10 +274,15 @@ impl Server {
         hello: Hello,
         role: Role,
     ) -> Result<Option<(Hello, RpcService)>, ConnectionRefusal> {
+        // A caller cannot know that a node is new before it has called, and makes no mistake.
+        let is_early = self.identity.cluster().is_none();
+
         // Services rely on the node id. This comes first, because even a refused node has effects.
         if hello.node.is_some() && role < Role::Node {
             let refusal = ConnectionRefusal::Denied(Denied(Role::Node));
-            self.log_refusal(Some(&hello), &refusal);
+            if !is_early {
+                self.log_refusal(Some(&hello), &refusal);
+            }
             return Err(refusal);
         }
         let expected = self.identity.versions_for(&hello);
@@ -293,11 +298,7 @@ impl Server {
         match self.find_service(&hello).await {
             Ok(service) => Ok(Some((hello, service))),
             Err(refusal) => {
-                // A client cannot know that a node is new before it has called, and makes no mistake.
-                let is_early = refusal == ConnectionRefusal::NotAMember
-                    && hello.node.is_none()
-                    && self.identity.cluster().is_none();
-                if !is_early {
+                if !(is_early && hello.node.is_none() && refusal == ConnectionRefusal::NotAMember) {
                     self.log_refusal(Some(&hello), &refusal);
                 }
                 Err(refusal)

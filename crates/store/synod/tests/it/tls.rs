@@ -53,6 +53,9 @@ impl Site {
         assert_fails(&site.run("init --certs client"), EXIT_REFUSED, "admin");
         site.run_ok("init --timeout 1m --certs admin");
         site.run_ok("status --wait 1m --certs client");
+        for node in &site.nodes {
+            assert!(!node.output().contains("the role `node`"), "{}", node.output());
+        }
         site
     }
 
@@ -237,7 +240,7 @@ fn lock_service_and_primary_backup_use_tls() {
     for id in [1, 2] {
         let listen = site.addr(2 + id).to_owned();
         site.spawn(&format!(
-            "serve pbservice --certs node --id {id} --view {view} --listen {listen}"
+            "serve pbservice --in-memory --certs node --id {id} --view {view} --listen {listen}"
         ));
     }
     site.run_ok("put k v --certs client");
@@ -305,7 +308,7 @@ fn public_address_needs_certificates_or_insecure() {
         "start --single-node --advertise db1:1 --data a",
         "serve kvpaxos --id 1 --peers 1=127.0.0.1:1 --bootstrap --data b",
         "serve viewservice --bootstrap --data c",
-        "serve pbservice --id 1 --view 127.0.0.1:1 --advertise db1:1",
+        "serve pbservice --in-memory --id 1 --view 127.0.0.1:1 --advertise db1:1",
     ];
     for line in lines.map(|line| format!("{line} --listen 0.0.0.0:0")) {
         site.assert_refused(&line, EXIT_USAGE, "pass --certs");
