@@ -272,7 +272,7 @@ impl Processes {
             Topology::PrimaryBackup { durable } => {
                 let advertised = &endpoints.0[&node];
                 let view = &endpoints.0[&SERVICE_NODE];
-                let durable = if durable { "--durable" } else { "" };
+                let durable = if durable { "--durable" } else { "--in-memory" };
                 format!(
                     "serve pbservice --id {id} --listen {listen} --advertise {advertised} \
                      --view {view} {durable}"

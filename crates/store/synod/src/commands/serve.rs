@@ -170,6 +170,9 @@ pub(crate) struct PbFlags {
     /// Sync every write to the data directory before replying.
     #[arg(long, env = "SYNOD_DURABLE", value_parser = FalseyValueParser::new())]
     durable: bool,
+    /// Keep the data in memory only, so that it is lost if the primary and the backup both stop.
+    #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
+    in_memory: bool,
     #[command(flatten)]
     node: NodeFlags,
 }
@@ -220,7 +223,7 @@ fn identity_error(error: &IdentityError, service: Service) -> CliError {
         (IdentityError::AddressInUse, _) => {
             "use the original --data or, if it is lost, stop these servers, run `synod wal export` on \
              the directory of the last primary, and `synod load` the output into a new store; \
-             servers without --durable cannot be exported"
+             servers with --in-memory cannot be exported"
         }
         (IdentityError::ReplacedWhileFounding(_), _) => {
             "use the original --data or, if the group has never served, create all its nodes again"
@@ -619,6 +622,13 @@ async fn run_pb(flags: &PbFlags, parts: &Parts, format: Format) -> Result<(), Cl
     let node = &flags.node;
     flags.check_advertised()?;
 
+    if flags.durable == flags.in_memory {
+        return Err(CliError::usage(
+            "give either --durable with --data, or --in-memory, which loses all writes if the \
+             primary and the backup both stop",
+        ));
+    }
+
     let (durable, storage) = if flags.durable {
         let role = Role::single(id, Service::Pbservice);
         let (durable, storage) = node.open(role, &flags.listen(), parts).await?;
@@ -639,9 +649,7 @@ async fn run_pb(flags: &PbFlags, parts: &Parts, format: Format) -> Result<(), Cl
         view_addr: flags.view.0.clone(),
         storage,
     };
-    let config =
-        pbservice::Config { is_durable: flags.durable, ..pbservice::Config::new(id, advertise) };
-    let server = pbservice::server::open(config, options).await?;
+    let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
 
     let report = report_role_changes(flags, server.handle.clone());
     let run = async {
@@ -764,15 +772,15 @@ The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
 const PB_HELP: &str = "\
 Examples:
-  synod serve pbservice --id 1 --view 127.0.0.1:7100
+  synod serve pbservice --id 1 --view 127.0.0.1:7100 --in-memory
   synod serve pbservice --id 2 --view 127.0.0.1:7100 --durable \\
       --data data/2 --bootstrap
   synod status --addr 127.0.0.1:7100
   synod put greeting hello --addr 127.0.0.1:7100
 
 The first server to register becomes the primary, and the second the backup; the rest are
-spares. Without --durable, data is kept in memory and survives as long as the primary or the
-backup does. With --durable, it also survives a crash of both.
+spares. With --in-memory, data survives as long as the primary or the backup does. With
+--durable, it also survives a crash of both.
 
 A server waits to register while another server with its id is alive. It exits with 6 if a newer
 server with its id replaces it.

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
+use clap::{ArgAction, Args, Subcommand, ValueEnum, builder::BoolishValueParser};
 use cluster::{
     health::{check_quorum, out_of_space},
     inspect::{PROBE_TIMEOUT, RETRY_INTERVAL, group_overview, replica_statuses},
@@ -70,6 +70,9 @@ pub(crate) enum ShardCommand {
         /// Wait until the group has installed all its shards.
         #[arg(long)]
         wait: bool,
+        /// Take the group to run the store's layer, even if no other group answers.
+        #[arg(long)]
+        same_layer: bool,
     },
     /// Remove a group and reassign its shards.
     #[command(after_help = LEAVE_HELP)]
@@ -81,9 +84,10 @@ pub(crate) enum ShardCommand {
         #[arg(long)]
         allow_empty: bool,
         /// Wait until the group's shards have migrated, so that its nodes can be shut down.
-        #[arg(long)]
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+        #[arg(default_value = "true", default_missing_value = "true", action = ArgAction::Set)]
         drain: bool,
-        /// Remove a group of which no directory is left. ALL ITS KEYS ARE LOST. Implies --drain.
+        /// Remove a group of which no directory is left. ALL ITS KEYS ARE LOST.
         #[arg(long, conflicts_with = "allow_empty")]
         lost: bool,
         /// Take the machines at these addresses as gone for good, so that their names need not resolve.
@@ -188,11 +192,11 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
     match flags.command {
         ShardCommand::Groups => admin.print_groups().await,
         ShardCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
-        ShardCommand::Join { group, peers, wait } => {
+        ShardCommand::Join { group, peers, wait, same_layer } => {
             // Learn the shardmaster's cluster first, so that a group of another cluster is refused.
             let map = admin.master.map(None).await?;
             let joining = admin.prepare_join(group, peers).await?;
-            admin.check_one_layer(&map, &joining).await?;
+            admin.check_one_layer(&map, &joining, same_layer).await?;
             admin.reconfigure(Change::Join(joining), Until::of(wait)).await
         }
         ShardCommand::Leave { group, lost: true, gone, .. } => {
@@ -201,7 +205,7 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
         }
         ShardCommand::Leave { group, allow_empty, drain, lost: false, .. } => {
             let gids = group.into_iter().map(Gid).collect();
-            admin.reconfigure(Change::Leave { gids, allow_empty }, Until::of(drain)).await
+            admin.leave(gids, allow_empty, Until::of(drain)).await
         }
         ShardCommand::Move { shard, key, group, wait } => {
             let shard = match key {
@@ -295,6 +299,26 @@ impl Admin {
             }
         }
         self.print_changed(num, until)
+    }
+
+    /// Removes groups. If no other is left, their shards cannot move, so there is nothing to wait for.
+    async fn leave(
+        &mut self,
+        gids: BTreeSet<Gid>,
+        allow_empty: bool,
+        until: Until,
+    ) -> Result<(), CliError> {
+        let are_last =
+            allow_empty && self.master.map(None).await?.groups.keys().all(|gid| gids.contains(gid));
+        let until = if are_last { Until::Committed } else { until };
+        self.reconfigure(Change::Leave { gids, allow_empty }, until).await?;
+
+        if until == Until::Committed {
+            eprintln!(
+                "these nodes still have the only copy: keep them while `shard groups` lists them"
+            );
+        }
+        Ok(())
     }
 
     /// Refuses to copy `shard` to a group that is out of space. That group would wait for the shard, and
@@ -503,10 +527,23 @@ impl Admin {
         &self,
         map: &ShardMap,
         joining: &BTreeMap<Gid, JoiningGroup>,
+        is_assured: bool,
     ) -> Result<(), CliError> {
-        // A group must be able to join a store whose groups are all lost.
+        // A group that only reports new addresses was checked when it joined.
+        if joining.keys().all(|gid| map.groups.contains_key(gid)) {
+            return Ok(());
+        }
+
         let time_limit = self.master.timeout.max(LAYER_TIMEOUT);
         let mut common = layer_of_store(&self.store, map, time_limit).await.ok();
+        if common.is_none() && map.is_sharding_fixed() && !is_assured {
+            return Err(CliError::new(
+                Exit::Environment,
+                "not applied: no group of the store answers, so its layer is unknown: start one or, \
+                 if all are lost and ran the layer of the new group, add --same-layer",
+            ));
+        }
+
         for (&gid, group) in joining {
             let addrs = group.members.iter().map(|(node, addr)| (*node, addr.as_str().into()));
             let group = self.store.group_at(gid, addrs.collect());
@@ -699,14 +736,13 @@ After a group has restarted on other addresses, repeat its join with the new --p
 
 const LEAVE_HELP: &str = "\
 Examples:
-  synod shard leave --group 1 --drain
+  synod shard leave --group 1
   synod shard leave --group 1 --lost
 
 A cluster of `synod start` accepts only --lost: to shrink it, use `synod node remove`.
 
-Without --drain the command returns immediately, and the group's nodes must keep running until
-its shards have migrated. An interrupted --drain can be repeated. If it then reports that the
-group does not exist, the nodes are no longer needed.
+The command returns once the group's shards have migrated. If it is interrupted, repeat it. If it
+then reports that the group does not exist, the nodes are no longer needed.
 
 With --lost, the group's shards start again without keys, and its id cannot be used again. A
 transaction that it took part in may stay half applied. If any directory of the group is left, use

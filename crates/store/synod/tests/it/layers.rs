@@ -131,6 +131,22 @@ fn layers_share_neither_a_store_nor_a_directory() {
 }
 
 #[test]
+#[ignore = "long"]
+fn group_joins_a_silent_store_only_if_the_operator_vouches_for_its_layer() {
+    let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
+    store.run_ok(&format!("shard join --wait {}", join_flags(&store, 1)));
+    for node in 11..=13 {
+        store.kill(NodeId(node)).unwrap();
+    }
+
+    let join = format!("shard join {}", join_flags(&store, 2));
+    assert_fails(&store.run(&join), EXIT_ENVIRONMENT, "its layer is unknown");
+    store.run_ok(&format!("{join} --same-layer"));
+    store.run_ok("shard leave --group 1 --lost");
+    store.run_ok("put k v");
+}
+
+#[test]
 fn replica_of_another_layer_is_refused_by_its_group() {
     let mut store = TestCluster::unstarted(Topology::Sharded(vec![vec![1]]));
     for (layer, nodes) in [("txn2pc", &[1, 2, 3, 11, 12][..]), ("shardkv", &[13])] {

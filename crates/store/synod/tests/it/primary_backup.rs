@@ -244,7 +244,8 @@ fn duplicate_server_waits_until_original_hangs() {
     // More attempts than usual: a ping that is only 50 ms late frees the id.
     retry_on_spurious_view_change(20, |mut store| {
         let original = store.pid(NODE_2).unwrap();
-        let duplicate = BackgroundProcess::start(&mut store.command("serve pbservice --id 2"));
+        let duplicate =
+            BackgroundProcess::start(&mut store.command("serve pbservice --id 2 --in-memory"));
         let has_printed = |message| duplicate.output().contains(message);
         wait_until("the duplicate has tried to register", || {
             has_printed("this id is alive") || has_printed("server 2 is")
@@ -315,7 +316,8 @@ async fn unregistered_server_reports_reason() {
     // The new server has the id `MAX_SERVERS + 1`, which is taken only in the last case.
     let check = async |count, reason: &'static str| {
         let service = fake_view_service(count).await;
-        let line = format!("serve pbservice --id {} --view {}", MAX_SERVERS + 1, service.addr);
+        let line =
+            format!("serve pbservice --in-memory --id {} --view {}", MAX_SERVERS + 1, service.addr);
         let mut server = BackgroundProcess::start(&mut command(&line));
         let reasons = ["has not registered: cannot reach the view service", reason];
         let wait_for_reasons = move || {

@@ -2,6 +2,7 @@
 
 use process_cluster::Topology;
 use protocol::{Gid, NodeId};
+use serde_json::json;
 
 use crate::{
     harness::{
@@ -83,8 +84,8 @@ fn groups_join_exchange_shards_and_leave() {
     assert_eq!(shard("rebalance --automatic on")["automatic"], true);
     assert_eq!(shard("groups")["automatic"], true);
 
-    assert_eq!(shard("leave --group 1")["config"], 4);
-    assert_eq!(shard("leave --group 1 --drain")["config"], 4);
+    assert_eq!(shard("leave --group 1 --drain=false"), json!({"config": 4, "installed": false}));
+    assert_eq!(shard("leave --group 1"), json!({"config": 4, "installed": true}));
     assert_eq!(store.run_ok("shard config"), "2\t0-7");
     store.wait_for_status("healthy: in each group 1 more can fail; shards moving: 0");
     assert_eq!(store.run_ok("get k"), "v");

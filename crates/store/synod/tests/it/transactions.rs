@@ -83,7 +83,7 @@ fn pending_lists_reachable_groups_while_one_is_away() {
         assert_fails(&output, EXIT_UNKNOWN, "outcome unknown: a server needed");
     }
     // Group 2 cannot hand its shard over to the dead group, so it keeps the transaction.
-    store.run_ok("shard leave --group 2");
+    store.run_ok("shard leave --group 2 --drain=false");
     wait_until("the draining group lists the transaction", is_listed);
 
     // Group 1 has never voted.
