@@ -93,16 +93,23 @@ async fn time_counts_the_wait_behind_other_connections() {
 async fn write_that_outlasts_its_reply_overtakes_no_later_one() {
     let site = Site::start().await;
     let mut redis = site.redis().await;
-    let mut reader = site.redis().await;
+    let mut other = site.redis().await;
 
-    // The write's transaction begins late, because it waits in the queue of its key behind a read.
-    site.faults.isolate("gateway");
-    reader.send("GETEX k").await;
+    // The block waits in the queue of `n`, and is then still reading `n` at its deadline.
+    site.faults.cut("node", "gateway");
+    other.send("INCRBYFLOAT n 1").await;
     sleep(Duration::from_millis(1500)).await;
-    answered_in_time(&mut redis, &["GETSET k old"]).await;
-    site.faults.rejoin("gateway");
+    let block = ["MULTI", "INCRBYFLOAT n 1", "SET k old", "EXEC"];
+    let replies = answered_in_time(&mut redis, &block).await;
+    assert!(replies[3].starts_with("-UNKNOWN"), "{replies:?}");
 
-    while redis.call("SET k new").await.unwrap() != "+OK" {}
+    // The node would get this write, but it must not be sent while the block may still commit.
+    redis.send("SET k new").await;
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!(site.client.get("k").await.unwrap().unwrap(), "v");
+
+    site.faults.clear();
+    assert_eq!(redis.next().await.unwrap(), "+OK");
     sleep(Duration::from_secs(30)).await;
     assert_eq!(site.client.get("k").await.unwrap().unwrap(), "new");
 }
