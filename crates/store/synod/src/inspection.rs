@@ -11,7 +11,7 @@ use protocol::ClusterId;
 use crate::{
     endpoints::{Endpoints, NodeKind, Retry},
     error::{CliError, Exit},
-    pair::{self, Pair, pair_health},
+    pair::{self, Pair, pair_report},
     security,
     store::{Connections, Need, StoreAddr},
 };
@@ -76,7 +76,7 @@ impl Inspection {
                     let message = format!("cannot reach {store_addr} ({reason}): is it running?");
                     CliError::new(Exit::Environment, message)
                 })?;
-                let report = Report::new(pair_health(&pair.view_status, &pair.servers));
+                let report = pair_report(&pair.view_status, &pair.servers);
                 Self { report, pair: Some(pair) }
             }
         })

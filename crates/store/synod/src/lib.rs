@@ -91,7 +91,7 @@ pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
 pub use next_steps::{NEXT_STEPS, NextStep};
-pub use pair::pair_health;
+pub use pair::pair_report;
 pub use parts::Parts;
 pub use store::{Client, Connections};
 

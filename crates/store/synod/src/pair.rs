@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::{
-    health::{Health, HealthLevel, NoReply, Replies, out_of_space},
+    health::{Health, HealthLevel, NoReply, Replies, Report, out_of_space},
     inspect::{PROBE_TIMEOUT, RETRY_INTERVAL, ask_node},
 };
 use futures_util::future::join_all;
@@ -80,12 +80,20 @@ async fn ask_servers(
     join_all(calls).await
 }
 
-/// Judges a primary/backup store by its view and by the replies of the two servers.
+/// Judges a primary/backup store by its view and by the replies of its servers. It is changing while a
+/// server that answers has yet to become its backup.
 #[must_use]
-pub fn pair_health(
+pub fn pair_report(
     status: &viewservice::Status,
     servers: &Replies<pbservice::NodeStatus>,
-) -> Health {
+) -> Report {
+    let health = pair_health(status, servers);
+    let answering = servers.iter().filter(|(_, reply)| reply.is_ok()).count();
+    let has_backup = status.view.backup.is_some() && status.is_acknowledged;
+    Report { is_changing: !has_backup && answering > 1, ..Report::new(health) }
+}
+
+fn pair_health(status: &viewservice::Status, servers: &Replies<pbservice::NodeStatus>) -> Health {
     let name = |server: &MemberAddr| format!("node {}", server.member.node.0);
     let reply = |server: &MemberAddr| {
         let (_, reply) = servers.iter().find(|(node, _)| *node == server.member.node)?;

@@ -147,8 +147,8 @@ fn exit_code_tells_whether_lock_service_serves() {
     assert_not_serving(&service.run("status"), "not serving: no majority");
 }
 
-#[test]
-fn pair_does_not_serve_while_its_primary_rejects_requests() {
+/// Returns the view service's status of a healthy pair, and its primary with that server's reply.
+fn healthy_pair() -> (viewservice::Status, NodeId, pbservice::NodeStatus) {
     let store = start_pb_store(IN_MEMORY);
     let mut lines = json_lines(&store.run_ok("status --wait 1m -o json"));
     let status: viewservice::Status = serde_json::from_value(lines.pop().unwrap()).unwrap();
@@ -156,11 +156,35 @@ fn pair_does_not_serve_while_its_primary_rejects_requests() {
     let line = lines.into_iter().find(|line| line["node"] == primary.0).unwrap();
     let mut reply: pbservice::NodeStatus = serde_json::from_value(line).unwrap();
     reply.server.view = status.view.clone();
+    (status, primary, reply)
+}
+
+#[test]
+fn pair_does_not_serve_while_its_primary_rejects_requests() {
+    let (status, primary, mut reply) = healthy_pair();
     for role in [pbservice::ServerRole::Deposed, pbservice::ServerRole::Idle] {
         reply.server.role = role;
-        let sentence = synod::pair_health(&status, &vec![(primary, Ok(reply.clone()))]).to_string();
+        let report = synod::pair_report(&status, &vec![(primary, Ok(reply.clone()))]);
+        let sentence = report.health.to_string();
         assert!(sentence.starts_with("not serving"), "{sentence}");
     }
+}
+
+#[test]
+fn status_waits_for_a_backup_only_if_a_second_server_answers() {
+    let (mut status, primary, reply) = healthy_pair();
+    let backup = status.view.backup.as_ref().unwrap().member.node;
+    let alone = vec![(primary, Ok(reply.clone()))];
+    let both = vec![(primary, Ok(reply.clone())), (backup, Ok(reply))];
+    assert!(!synod::pair_report(&status, &both).is_changing);
+
+    status.is_acknowledged = false;
+    assert!(synod::pair_report(&status, &both).is_changing);
+
+    status.is_acknowledged = true;
+    status.view.backup = None;
+    assert!(synod::pair_report(&status, &both).is_changing);
+    assert!(!synod::pair_report(&status, &alone).is_changing);
 }
 
 /// The only given address is that of a proxy, which delays each connection like a slow name server.
