@@ -82,7 +82,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
         return Err(OpenError::Config(reason));
     }
 
-    config.is_durable |= !is_in_memory;
+    config.is_durable |= !is_in_memory || wal.is_some();
     let (core, saved) = record::replay(recovered.first_lsn, recovered.records, |records| {
         Replica::recover(config, records)
     })?;

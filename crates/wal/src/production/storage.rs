@@ -56,7 +56,7 @@ pub struct NodeStorage {
     /// The size of the replica's state at which its group refuses writes. Ignored if `wal` is
     /// `None`.
     pub quota_bytes: u64,
-    /// Whether all is lost when the process exits.
+    /// Whether `log` is lost when the process exits. A server may then skip writing to it.
     pub is_in_memory: bool,
 }
 

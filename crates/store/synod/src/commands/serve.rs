@@ -624,7 +624,7 @@ async fn run_pb(flags: &PbFlags, parts: &Parts, format: Format) -> Result<(), Cl
 
     if flags.durable == flags.in_memory {
         return Err(CliError::usage(
-            "give either --durable with --data, or --in-memory, which loses all writes if the \
+            "give just one: either --durable with --data, or --in-memory, which loses all writes if the \
              primary and the backup both stop",
         ));
     }

@@ -80,7 +80,7 @@ pub(crate) enum ShardCommand {
         /// Remove the group with this id. Repeat the flag to remove several groups at once.
         #[arg(long, required = true)]
         group: Vec<u32>,
-        /// Allow removing the last group. No key is served until another group joins.
+        /// Allow removing the last group. No key is served, and it cannot drain, until another joins.
         #[arg(long)]
         allow_empty: bool,
         /// Wait until the group's shards have migrated, so that its nodes can be shut down.
@@ -205,7 +205,7 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
         }
         ShardCommand::Leave { group, allow_empty, drain, lost: false, .. } => {
             let gids = group.into_iter().map(Gid).collect();
-            admin.leave(gids, allow_empty, Until::of(drain)).await
+            admin.reconfigure(Change::Leave { gids, allow_empty }, Until::of(drain)).await
         }
         ShardCommand::Move { shard, key, group, wait } => {
             let shard = match key {
@@ -271,15 +271,16 @@ impl Admin {
     /// Changes the configuration, waits as long as `until` says, and prints the result.
     async fn reconfigure(&mut self, change: Change, until: Until) -> Result<(), CliError> {
         let wait = until == Until::Installed;
-        let draining = match &change {
-            Change::Leave { gids, .. } if wait => gids.clone(),
+        let leaving = match &change {
+            Change::Leave { gids, .. } => gids.clone(),
             _ => BTreeSet::new(),
         };
 
-        // A command that waits may be a repetition, whose change the shardmaster has already made.
+        // The command may be a repetition, whose change the shardmaster has already made. A group that
+        // has left must not be reported as unknown while it has the only copy of a shard.
         let num = match self.master.change(change.clone()).await {
-            Err(shardmaster::Error::Refused(Refusal::NoSuchGroup(gid))) if !draining.is_empty() => {
-                self.find_leave_config(&draining, gid).await?
+            Err(shardmaster::Error::Refused(Refusal::NoSuchGroup(gid))) if !leaving.is_empty() => {
+                self.find_leave_config(&leaving, gid).await?
             }
             Err(error @ shardmaster::Error::Refused(_)) if wait => {
                 self.find_earlier_change(&change).await?.ok_or(error)?
@@ -290,35 +291,15 @@ impl Admin {
         if wait {
             self.wait_until_installed(num).await?;
         }
-        if !draining.is_empty() {
+        if wait && !leaving.is_empty() {
             let overview = self.master.overview().await.map_err(|error| wait_failed(num, error))?;
             let mut needed = overview.map.groups.keys().copied().chain(overview.draining_groups());
-            if let Some(gid) = needed.find(|gid| draining.contains(gid)) {
+            if let Some(gid) = needed.find(|gid| leaving.contains(gid)) {
                 let message = format!("{gid} has rejoined in the meantime: keep its nodes running");
                 return Err(CliError::new(Exit::Refused, message));
             }
         }
         self.print_changed(num, until)
-    }
-
-    /// Removes groups. If no other is left, their shards cannot move, so there is nothing to wait for.
-    async fn leave(
-        &mut self,
-        gids: BTreeSet<Gid>,
-        allow_empty: bool,
-        until: Until,
-    ) -> Result<(), CliError> {
-        let are_last =
-            allow_empty && self.master.map(None).await?.groups.keys().all(|gid| gids.contains(gid));
-        let until = if are_last { Until::Committed } else { until };
-        self.reconfigure(Change::Leave { gids, allow_empty }, until).await?;
-
-        if until == Until::Committed {
-            eprintln!(
-                "these nodes still have the only copy: keep them while `shard groups` lists them"
-            );
-        }
-        Ok(())
     }
 
     /// Refuses to copy `shard` to a group that is out of space. That group would wait for the shard, and
@@ -529,14 +510,18 @@ impl Admin {
         joining: &BTreeMap<Gid, JoiningGroup>,
         is_assured: bool,
     ) -> Result<(), CliError> {
-        // A group that only reports new addresses was checked when it joined.
-        if joining.keys().all(|gid| map.groups.contains_key(gid)) {
+        // A group that returns, or only reports new addresses, was checked when it first joined.
+        let is_known = |(gid, group): (&Gid, &JoiningGroup)| {
+            map.group_info(*gid).is_some_and(|info| info.identity == group.identity)
+        };
+        if joining.iter().all(is_known) {
             return Ok(());
         }
 
         let time_limit = self.master.timeout.max(LAYER_TIMEOUT);
         let mut common = layer_of_store(&self.store, map, time_limit).await.ok();
-        if common.is_none() && map.is_sharding_fixed() && !is_assured {
+        let has_evidence = common.is_some() || joining.iter().any(is_known);
+        if map.is_sharding_fixed() && !has_evidence && !is_assured {
             return Err(CliError::new(
                 Exit::Environment,
                 "not applied: no group of the store answers, so its layer is unknown: start one or, \
@@ -560,8 +545,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the configuration in which the last of `gids` left, so that a repeated `leave
-    /// --drain` can wait for it. Fails if one of `gids` is not listed as having left. The error
+    /// Returns the configuration in which the last of `gids` left, so that a repeated `leave`
+    /// can wait for it. Fails if one of `gids` is not listed as having left. The error
     /// then names `absent`, the group that the shardmaster did not find.
     async fn find_leave_config(
         &mut self,

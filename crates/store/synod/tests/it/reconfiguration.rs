@@ -70,7 +70,10 @@ fn only_one_of_two_removals_gets_the_last_spare() {
 #[test]
 fn groups_lists_group_that_left_with_only_copy() {
     let store = start(&[1]);
-    store.run_ok("shard leave --group 1 --allow-empty");
+    // A repetition must not say that the group does not exist.
+    for _ in 0..2 {
+        store.run_ok("shard leave --group 1 --allow-empty --drain=false");
+    }
     let lines = json_lines(&store.run_ok("shard groups -o json"));
     assert!(lines[0]["group"] == 1 && lines[0]["left"] == true, "{lines:?}");
 }

@@ -89,7 +89,7 @@ fn groups_join_exchange_shards_and_leave() {
     assert_eq!(store.run_ok("shard config"), "2\t0-7");
     store.wait_for_status("healthy: in each group 1 more can fail; shards moving: 0");
     assert_eq!(store.run_ok("get k"), "v");
-    assert_eq!(shard("leave --group 2 --allow-empty")["config"], 5);
+    assert_eq!(shard("leave --group 2 --allow-empty --drain=false")["config"], 5);
     assert!(store.run_ok("shard groups -o json").contains(r#""left":true"#));
 }
 
