@@ -3,13 +3,10 @@
 //! All work that grows with the size of the state is a [`Job`], so that the replica's own steps
 //! stay short.
 
-use std::{
-    any::Any,
-    fmt,
-    sync::{Arc, Mutex},
-};
+use std::{any::Any, fmt, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use protocol::{Gid, Immediate};
 use serde::{Deserialize, Serialize};
 use wal::snapshots::{ReadPayload, SnapshotHeader};
@@ -203,7 +200,7 @@ impl RestoredState {
     #[must_use]
     pub fn once(state: Restored<AnyMachine>) -> Self {
         let state = Mutex::new(Some(state));
-        Self(Arc::new(move || state.lock().ok()?.take()))
+        Self(Arc::new(move || state.lock().take()))
     }
 }
 

@@ -1,11 +1,6 @@
 //! The async client. Makes the calls that its retry logic, the [`Clerk`], asks for.
 
-use std::{
-    collections::BTreeMap,
-    pin::pin,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
@@ -13,6 +8,7 @@ use net::{
     Addr, CallError, ConnectionLimits, Identity, Network, PeerTransport, Peers, PeersConfig,
     Retries,
 };
+use parking_lot::Mutex;
 use protocol::NodeId;
 use viewservice::{MemberAddr, SERVICE_NODE, View};
 
@@ -140,7 +136,7 @@ impl Connections {
 
     /// Registers the address of a server that is not in the view.
     pub fn add_server(&self, server: &MemberAddr) {
-        let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = self.addresses.lock();
         addresses.update(&self.servers, server);
     }
 

@@ -7,16 +7,13 @@ mod environment;
 mod master;
 mod runner;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Command, Expect, Version};
 use net::{Addr, Identity, Network, Retries};
+use parking_lot::{Mutex, MutexGuard};
 use paxosrsm::{ClientId, clerk, message::ClientRequest};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{ConfigNum, GroupMembers, JoiningGroup, ShardId, ShardMap};
@@ -156,7 +153,7 @@ impl Connections {
 impl Common {
     /// Returns one copy for equal maps, so that many clients do not each read their own.
     fn share(&self, map: ShardMap) -> Arc<ShardMap> {
-        let mut last = lock(&self.last_map);
+        let mut last = self.last_map.lock();
         if **last != map {
             *last = Arc::new(map);
         }
@@ -194,12 +191,8 @@ impl<R: Request> Drop for RequestGuard<'_, R> {
 
 impl Shared {
     fn clerk(&self) -> MutexGuard<'_, Clerk> {
-        lock(&self.clerk)
+        self.clerk.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Client {
@@ -634,7 +627,7 @@ impl Client {
             return None;
         }
 
-        let mut limits = lock(&self.shared.common.waiting_calls);
+        let mut limits = self.shared.common.waiting_calls.lock();
         let limit = limits
             .entry(node)
             .or_insert_with(|| Arc::new(Semaphore::new(self.limits().max_waiting_calls)));

@@ -57,6 +57,7 @@ mod hash_map;
 pub mod layer;
 mod limits;
 pub mod migrator;
+mod production;
 pub mod server;
 mod session;
 mod shard;

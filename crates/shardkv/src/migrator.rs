@@ -21,6 +21,7 @@
 
 mod lost;
 mod old_copies;
+mod pull;
 
 use std::time::Duration;
 
@@ -36,9 +37,10 @@ use crate::{
         Response,
     },
     hash_map::Map,
+    production::load::LoadMeter,
     task::{Call, CallId, GroupByOwner, Input, Task},
-    transfer::{TransferChunk, TransferCursor},
 };
+use pull::{PullId, PullStep, ShardPull};
 
 /// How often a migrator polls its group.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -49,12 +51,6 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 pub const MAX_PULLS_PER_GROUP: usize = 16;
 /// How often the migrator reports to the shardmaster while its progress is unchanged.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// The shortest period over which operation rates are measured.
-const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
-/// After the keys, the migrator copies the changes made meanwhile. After this many chunks of
-/// changes it freezes the shard regardless, so that fast writers cannot prolong the migration
-/// forever.
-const MAX_CATCH_UP_CHUNKS: u32 = 16;
 
 /// A request that the server sends on behalf of the migrator.
 #[derive(Clone, Debug, PartialEq)]
@@ -153,39 +149,6 @@ impl Source {
     }
 }
 
-/// Identifies one attempt to pull a shard. Replies to an earlier attempt are ignored.
-#[derive(Clone, Copy, Debug, PartialEq)]
-struct PullId {
-    source: Source,
-    attempt: u64,
-}
-
-/// The progress of pulling one shard from its old owner.
-#[derive(Clone, Debug)]
-struct ShardPull {
-    attempt: u64,
-    members: GroupMembers,
-    /// The start of the most recently requested chunk.
-    cursor: TransferCursor,
-    /// A chunk that arrived while the previous one was still being installed.
-    prefetched: Option<TransferChunk>,
-    is_installing: bool,
-    catch_up_chunks: u32,
-}
-
-/// The step of a pull that a request performs.
-#[derive(Clone, Debug, PartialEq)]
-enum PullStep {
-    Fetch,
-    Install {
-        /// The cursor after the chunk.
-        next: TransferCursor,
-        /// Whether to freeze the shard at the old owner after this chunk.
-        should_freeze: bool,
-    },
-    Freeze,
-}
-
 /// The context needed to handle the reply to a request in flight.
 #[derive(Clone, Debug, PartialEq)]
 enum Purpose {
@@ -209,13 +172,6 @@ enum Purpose {
     StopIfBehind,
 }
 
-/// The operation count of each served shard at one time.
-#[derive(Debug)]
-struct Measurement {
-    time: Time,
-    op_counts: Map<ShardId, u64>,
-}
-
 /// The migration driver of one replica.
 #[derive(Debug, Default)]
 pub struct Migrator {
@@ -237,9 +193,7 @@ pub struct Migrator {
     /// The configuration last reported to the shardmaster as installed.
     reported: Option<ConfigNum>,
     next_report: Time,
-    last_measurement: Option<Measurement>,
-    /// Smoothed operations per second for each shard.
-    rates: Map<ShardId, u32>,
+    load: LoadMeter,
 }
 
 impl Task for Migrator {
@@ -452,7 +406,7 @@ impl Migrator {
                 adopted: migrations.config,
                 installed,
                 expired: migrations.expired,
-                load: self.update_rates(now, migrations.op_counts),
+                load: self.load.update_rates(now, migrations.op_counts),
             };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
@@ -501,181 +455,5 @@ impl Migrator {
             membership: self.members.number,
         };
         self.send(purpose, request, requests);
-    }
-
-    /// Returns operations per second for each shard that was measured before. Each rate is averaged
-    /// with the previous one, so that a burst does not trigger a rebalance.
-    fn update_rates(&mut self, now: Time, op_counts: Vec<(ShardId, u64)>) -> Vec<(ShardId, u32)> {
-        if let Some(last) = &self.last_measurement
-            && now.since(last.time) < MIN_RATE_WINDOW
-        {
-            return Vec::new();
-        }
-        let current = Measurement { time: now, op_counts: op_counts.iter().copied().collect() };
-        let Some(previous) = self.last_measurement.replace(current) else { return Vec::new() };
-
-        let seconds = now.since(previous.time).as_secs_f64();
-        let mut rates = Vec::new();
-        for (shard, count) in op_counts {
-            let Some(&previous_count) = previous.op_counts.get(&shard) else { continue };
-            let rate = (count.saturating_sub(previous_count) as f64 / seconds) as u32;
-            let previous_rate = self.rates.get(&shard).copied().unwrap_or(rate);
-            rates.push((shard, u32::midpoint(rate, previous_rate)));
-        }
-
-        self.rates = rates.iter().copied().collect();
-        rates
-    }
-}
-
-/// The steps of pulling one shard.
-impl Migrator {
-    /// Starts to pull a shard from one old owner, unless that pull runs already or has to wait.
-    fn start_pull(&mut self, incoming: &IncomingShard, requests: &mut Requests) {
-        if self.is_lost(incoming) {
-            return;
-        }
-        let source = Source::of(incoming);
-        let active = self.pulls.keys().filter(|other| other.gid == source.gid).count();
-        if active >= MAX_PULLS_PER_GROUP || self.pulls.contains_key(&source) {
-            return;
-        }
-
-        let pull = ShardPull {
-            // `last_id` is unique per attempt, because every attempt sends a request.
-            attempt: self.last_id,
-            members: source.members_in(&self.latest_map).unwrap_or(&incoming.members).clone(),
-            cursor: incoming.cursor.clone(),
-            prefetched: None,
-            is_installing: false,
-            catch_up_chunks: 0,
-        };
-        self.pulls.insert(source, pull);
-        self.fetch(source, requests);
-    }
-
-    fn on_pull_reply(
-        &mut self,
-        now: Time,
-        pull_id: PullId,
-        step: PullStep,
-        reply: MigratorReply,
-        requests: &mut Requests,
-    ) {
-        let PullId { source, attempt } = pull_id;
-        if self.pulls.get(&source).is_none_or(|pull| pull.attempt != attempt) {
-            return;
-        }
-
-        match (step, reply) {
-            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Chunk(chunk))) => {
-                self.on_fetched(source, chunk, requests);
-            }
-            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Skipped)) => {
-                let abandon =
-                    MigratorCommand::Abandon { shard: source.shard, config: source.config };
-                // The shard has skipped this group. `Abandon` is sent as if it were the last `Install`,
-                // so that its reply ends the pull.
-                let last_step =
-                    PullStep::Install { next: TransferCursor::End, should_freeze: false };
-                self.commit(Purpose::Pull(pull_id, last_step), abandon, requests);
-            }
-            (PullStep::Install { next, should_freeze }, MigratorReply::Response(Response::Ok)) => {
-                self.on_installed(now, source, next, should_freeze, requests);
-            }
-            (PullStep::Freeze, MigratorReply::Response(Response::Ok)) => {
-                self.fetch(source, requests);
-            }
-            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::NoSuchShard)) => {
-                self.pulls.swap_remove(&source);
-                self.without_copy.insert(source, ());
-            }
-            // A step failed. End the pull; a later poll restarts it.
-            _ => {
-                self.pulls.swap_remove(&source);
-            }
-        }
-    }
-
-    /// Asks the old owner for the chunk at the pull's cursor.
-    fn fetch(&mut self, source: Source, requests: &mut Requests) {
-        let Some(pull) = self.pulls.get(&source) else { return };
-        let pull_id = PullId { source, attempt: pull.attempt };
-        let from = pull.cursor.clone();
-        let query = Query::Chunk { shard: source.shard, config: source.config, from };
-        let request =
-            MigratorRequest::RemoteQuery { gid: source.gid, members: pull.members.clone(), query };
-        self.send(Purpose::Pull(pull_id, PullStep::Fetch), request, requests);
-    }
-
-    fn on_fetched(&mut self, source: Source, chunk: TransferChunk, requests: &mut Requests) {
-        let Some(pull) = self.pulls.get_mut(&source) else { return };
-        pull.prefetched = Some(chunk);
-        if !pull.is_installing {
-            self.install_next(source, requests);
-        }
-    }
-
-    /// Installs the fetched chunk and prefetches the next one.
-    fn install_next(&mut self, source: Source, requests: &mut Requests) {
-        let Some(pull) = self.pulls.get_mut(&source) else { return };
-        let Some(chunk) = pull.prefetched.take() else { return };
-        let from = pull.cursor.clone();
-        let next = chunk.next.clone();
-
-        // The old owner has nothing more to send until it has frozen the shard.
-        if chunk.items.is_empty() && next == from {
-            self.freeze_old_owner(source, requests);
-            return;
-        }
-
-        if matches!(next, TransferCursor::Changes { .. }) {
-            pull.catch_up_chunks += 1;
-        }
-        let should_freeze = chunk.is_caught_up || pull.catch_up_chunks == MAX_CATCH_UP_CHUNKS;
-        pull.cursor = next.clone();
-        pull.is_installing = true;
-
-        let pull_id = PullId { source, attempt: pull.attempt };
-        let step = PullStep::Install { next: next.clone(), should_freeze };
-        let install =
-            MigratorCommand::Install { shard: source.shard, config: source.config, from, chunk };
-        self.commit(Purpose::Pull(pull_id, step), install, requests);
-
-        if !should_freeze && next != TransferCursor::End {
-            self.fetch(source, requests);
-        }
-    }
-
-    fn on_installed(
-        &mut self,
-        now: Time,
-        source: Source,
-        next: TransferCursor,
-        should_freeze: bool,
-        requests: &mut Requests,
-    ) {
-        let Some(pull) = self.pulls.get_mut(&source) else { return };
-        pull.is_installing = false;
-        if next == TransferCursor::End {
-            self.pulls.swap_remove(&source);
-            self.poll_now(now);
-        } else if should_freeze {
-            self.freeze_old_owner(source, requests);
-        } else {
-            self.install_next(source, requests);
-        }
-    }
-
-    fn freeze_old_owner(&mut self, source: Source, requests: &mut Requests) {
-        let Some(pull) = self.pulls.get(&source) else { return };
-        let pull_id = PullId { source, attempt: pull.attempt };
-        let freeze = MigratorCommand::Freeze { shard: source.shard, config: source.config };
-        let request = MigratorRequest::RemoteCommand {
-            gid: source.gid,
-            members: pull.members.clone(),
-            command: Command::Migrator(freeze),
-        };
-        self.send(Purpose::Pull(pull_id, PullStep::Freeze), request, requests);
     }
 }

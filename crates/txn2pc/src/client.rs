@@ -27,15 +27,12 @@ pub(crate) mod interactive;
 pub(crate) mod snapshot_read;
 mod unfinished;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use net::{Addr, Network};
+use parking_lot::Mutex;
 use protocol::{NodeId, Rng, Time};
 use shardkv::{ShardId, ShardMap, layer::Environment};
 
@@ -191,10 +188,6 @@ impl Shared {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Client {
     /// Creates a client. Each client should have a different `seed`.
     #[must_use]
@@ -289,7 +282,7 @@ impl Client {
             return Err(Error::Contended);
         }
 
-        let delay = lock(&self.shared.rng).between(Duration::ZERO, *backoff);
+        let delay = self.shared.rng.lock().between(Duration::ZERO, *backoff);
         *backoff = (*backoff * 2).min(MAX_BACKOFF);
         self.environment().sleep(delay).await;
         Ok(())

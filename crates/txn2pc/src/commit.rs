@@ -11,7 +11,8 @@
 //! - `votes.rs`: a shard votes once and never changes its vote.
 //! - `locks.rs`: a yes vote locks the transaction's keys until the decision.
 //! - `participant.rs`: a group applies these rules to the shards that it serves.
-//! - `recovery.rs`: if the coordinator fails, anybody can count the votes again.
+//! - `recovery.rs`: if the coordinator fails, anybody can count the votes again. At a group's leader,
+//!   `recovery_manager.rs` does.
 //! - `reach.rs`: a shard that was never asked cannot vote yes, so its vote need not be awaited.
 //! - `attempt.rs`: the shards may forget their votes only once all of them have the decision.
 //!
@@ -39,11 +40,13 @@ pub(crate) mod participant;
 mod queries;
 mod reach;
 pub(crate) mod recovery;
+pub(crate) mod recovery_manager;
 pub(crate) mod statuses;
 pub(crate) mod votes;
 
 pub use coordinator::Coordinator;
 pub use driver::{Call, ClientExpired, RequestResult};
-pub use recovery::{OnMissingVote, RecoveryManager, Resolver};
+pub use recovery::{OnMissingVote, Resolver};
+pub use recovery_manager::RecoveryManager;
 pub use statuses::{DecisionKind, StoredStatus, StoredStatuses};
 pub use votes::Vote;

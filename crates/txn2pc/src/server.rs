@@ -14,7 +14,7 @@ use shardkv::{
 use crate::{
     client::Client,
     command::StuckTxn,
-    commit::{participant::Participant, recovery::RecoveryManager},
+    commit::{participant::Participant, recovery_manager::RecoveryManager},
     limits::Limits,
 };
 

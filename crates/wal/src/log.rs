@@ -5,13 +5,14 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
+use parking_lot::Mutex;
 use protocol::{Log, Lsn, NodeId};
 
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
@@ -19,7 +20,7 @@ use crate::format::{FRAME_HEADER_LEN, MAX_RECORD_LEN, padded_len, set_payload_le
 use crate::production::identity::DiskIdentity;
 use crate::production::space::{SPACE_INTERVAL, Space};
 use crate::scan::Recovered;
-use crate::shared::{Shared, Stats, WriterCommand, lock};
+use crate::shared::{Shared, Stats, WriterCommand};
 use crate::writer::Writer;
 use crate::{Config, Disk, OpenError, RealDisk, recovery};
 
@@ -120,7 +121,7 @@ impl FileLog {
         // The writer gets the whole buffer, so that the submitted frames are not copied. The log
         // continues in the spare buffer, with the frames that it has not submitted.
         let unsubmitted = self.frames.split_off(self.submitted_len);
-        let spare = std::mem::take(&mut *lock(&self.wal.shared.spare_buffer));
+        let spare = std::mem::take(&mut *self.wal.shared.spare_buffer.lock());
         let frames = std::mem::replace(&mut self.frames, spare);
         self.frames.extend_from_slice(&unsubmitted);
 
@@ -155,7 +156,7 @@ impl FileLog {
 
     /// Stores the waker that the writer wakes when the log can make progress.
     fn register_waker(&self, waker: &Waker) {
-        let mut registered = lock(&self.wal.shared.waker);
+        let mut registered = self.wal.shared.waker.lock();
         match &mut *registered {
             Some(old) => old.clone_from(waker),
             None => *registered = Some(waker.clone()),
@@ -282,16 +283,16 @@ impl Wal {
     /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.shared.counters.read(lock(&self.shared.space).available_bytes)
+        self.shared.counters.read(self.shared.space.lock().available_bytes)
     }
 
     /// Returns the latest measurement of the disk, without waiting for the writer thread.
     #[must_use]
     pub fn space(&self) -> Space {
         if let WriterHandle::Inline(writer) = &self.handle {
-            lock(writer).measure_space();
+            writer.lock().measure_space();
         }
-        *lock(&self.shared.space)
+        *self.shared.space.lock()
     }
 
     /// Starts a new segment even if the current one is not full. For tests and tools.
@@ -338,7 +339,7 @@ impl Wal {
     /// Executes a command as a batch of its own, unless the log has failed.
     fn run_inline(&self, writer: &Mutex<Writer>, command: WriterCommand) {
         if self.shared.failure.get().is_none() {
-            lock(writer).write_batch(&mut vec![command]);
+            writer.lock().write_batch(&mut vec![command]);
         }
     }
 }

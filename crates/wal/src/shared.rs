@@ -1,11 +1,12 @@
 //! What the log and its writer exchange: commands one way, progress the other.
 
 use std::io;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use protocol::Histogram;
 use serde::{Deserialize, Serialize};
 
@@ -70,7 +71,7 @@ impl Shared {
 
     /// Wakes the task that polls the log.
     pub(crate) fn wake(&self) {
-        if let Some(waker) = lock(&self.waker).take() {
+        if let Some(waker) = self.waker.lock().take() {
             waker.wake();
         }
     }
@@ -89,14 +90,14 @@ impl Shared {
     }
 
     pub(crate) fn set_space(&self, space: Space) {
-        *lock(&self.space) = space;
+        *self.space.lock() = space;
     }
 
     /// Gives a buffer whose frames the writer has copied back to the log.
     pub(crate) fn recycle_buffer(&self, mut frames: Vec<u8>) {
         if frames.capacity() <= MAX_RETAINED_BUFFER {
             frames.clear();
-            *lock(&self.spare_buffer) = frames;
+            *self.spare_buffer.lock() = frames;
         }
     }
 
@@ -106,11 +107,6 @@ impl Shared {
             self.wake();
         }
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The guarded data stays consistent even if a holder panicked.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Statistics of a log since it was opened.
@@ -149,7 +145,7 @@ impl Counters {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.last_sync_us.store(micros, Ordering::Relaxed);
         self.max_sync_us.fetch_max(micros, Ordering::Relaxed);
-        lock(&self.sync_times).record(elapsed);
+        self.sync_times.lock().record(elapsed);
     }
 
     pub(crate) fn read(&self, available_bytes: u64) -> Stats {
@@ -159,7 +155,7 @@ impl Counters {
             segments: self.segments.load(Ordering::Relaxed),
             last_sync_us: self.last_sync_us.load(Ordering::Relaxed),
             max_sync_us: self.max_sync_us.load(Ordering::Relaxed),
-            sync_times: *lock(&self.sync_times),
+            sync_times: *self.sync_times.lock(),
             available_bytes,
         }
     }

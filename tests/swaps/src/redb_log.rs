@@ -10,12 +10,13 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::panic::{self, AssertUnwindSafe};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::{fmt, iter, mem};
 
+use parking_lot::{Mutex, MutexGuard};
 use protocol::{Log, Lsn};
 use redb::{BackendError, Database, ReadableTable, StorageBackend, TableDefinition};
 use wal::{Disk, DiskFile, storage::OpenedLog};
@@ -103,7 +104,7 @@ impl Log for RedbLog {
 
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         // One lock covers the check and the waker, so no wake-up is lost in between.
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         if let Some(error) = &progress.error {
             return Poll::Ready(Err(io::Error::other(error.clone())));
         }
@@ -138,7 +139,7 @@ impl Writer {
             let old_next = self.next;
             let result = panic::catch_unwind(AssertUnwindSafe(|| self.commit(batch)));
 
-            let mut progress = lock(progress);
+            let mut progress = progress.lock();
             match result.unwrap_or_else(|_| Err("redb has panicked".into())) {
                 Ok(()) if self.next == old_next => continue,
                 Ok(()) => progress.unreported = Some(Lsn(self.next - 1)),
@@ -227,7 +228,7 @@ struct Backend {
 
 impl StorageBackend for Backend {
     fn len(&self) -> Result<u64, BackendError> {
-        Ok(*lock(&self.len))
+        Ok(*self.len.lock())
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
@@ -244,7 +245,7 @@ impl StorageBackend for Backend {
 
     fn set_len(&self, new_len: u64) -> Result<(), BackendError> {
         const ZEROS: [u8; 4096] = [0; 4096];
-        let mut len = lock(&self.len);
+        let mut len = self.len.lock();
         let size = self.file.size()?;
 
         // redb expects new bytes to be zero, also those that the file has had before.
@@ -277,8 +278,4 @@ impl Drop for JoinOnDrop {
             let _ = thread.join();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,19 +10,19 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use futures_util::future::AbortHandle;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
     Counters,
     limits::{IDLE_TIMEOUT, MAX_HANDSHAKES, MIN_RESERVED_FILES},
-    mutex::lock,
 };
 
 /// The shortest time between two warnings about the same problem.
@@ -126,7 +126,7 @@ impl Admission {
     }
 
     pub(crate) fn is_full(&self, pool: Pool) -> bool {
-        lock(&self.pools)[pool as usize].len() >= self.capacities[pool as usize]
+        self.pools.lock()[pool as usize].len() >= self.capacities[pool as usize]
     }
 
     /// Adds a new connection to the handshake pool. Aborting `task` must close the connection.
@@ -144,7 +144,7 @@ impl Admission {
 
     /// Closes the connections of clients that have sent no request for [`IDLE_TIMEOUT`].
     pub(crate) fn close_idle_clients(&self) {
-        for activity in lock(&self.pools)[Pool::Clients as usize].values() {
+        for activity in self.pools.lock()[Pool::Clients as usize].values() {
             if activity.idle_since().elapsed() >= IDLE_TIMEOUT {
                 activity.task.abort();
                 Counters::increment(&self.counters.idle);
@@ -181,7 +181,7 @@ pub(crate) struct Permit {
 impl Permit {
     /// Moves the connection to `pool`, and evicts another one if that pool is full.
     pub(crate) fn move_to(&mut self, pool: Pool) {
-        let mut pools = lock(&self.admission.pools);
+        let mut pools = self.admission.pools.lock();
         pools[self.pool as usize].remove(&self.id);
         self.pool = pool;
 
@@ -200,7 +200,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        lock(&self.admission.pools)[self.pool as usize].remove(&self.id);
+        self.admission.pools.lock()[self.pool as usize].remove(&self.id);
         self.admission.counters.open.fetch_sub(1, Relaxed);
     }
 }
@@ -222,7 +222,7 @@ struct WarningState {
 impl WarningLimiter {
     /// Counts an event. If a warning is due, returns the number of events since the last warning.
     pub(crate) fn on_event(&self) -> Option<u64> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.events += 1;
         if state.warned_at.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
             return None;

@@ -1,6 +1,6 @@
 //! The memory that servers may use for the requests and replies of their clients.
 //!
-//! A [`Budget`] has a pool of the same size for each stage of a call.
+//! A [`MessageBudget`] has a pool of the same size for each stage of a call.
 //!
 //! | pool | what it counts | when it is full |
 //! |---|---|---|
@@ -25,7 +25,7 @@ use tokio::sync::Semaphore;
 
 use crate::{admission::WarningLimiter, limits::MAX_POOL_BYTES};
 
-/// A part of a [`Budget`].
+/// A part of a [`MessageBudget`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pool {
     /// The requests that wait for their replies.
@@ -38,7 +38,7 @@ pub enum Pool {
 
 /// The pools of one or more servers. Clones share them.
 #[derive(Clone)]
-pub struct Budget(Arc<Shared>);
+pub struct MessageBudget(Arc<Shared>);
 
 struct Shared {
     pool_bytes: Box<dyn Fn() -> usize + Send + Sync>,
@@ -49,7 +49,7 @@ struct Shared {
     warnings: WarningLimiter,
 }
 
-impl Budget {
+impl MessageBudget {
     /// Creates a budget. `pool_bytes` returns the size of each pool, which may change and is capped at
     /// [`MAX_POOL_BYTES`]. It is called for every request, and must be fast.
     pub fn new(pool_bytes: impl Fn() -> usize + Send + Sync + 'static) -> Self {
@@ -120,7 +120,7 @@ impl Budget {
 }
 
 /// Returns a budget with pools of [`MAX_POOL_BYTES`].
-impl Default for Budget {
+impl Default for MessageBudget {
     fn default() -> Self {
         Self::new(|| MAX_POOL_BYTES)
     }
@@ -128,7 +128,7 @@ impl Default for Budget {
 
 /// Bytes of a [`Pool`] that are in use. Dropping this returns them.
 pub struct Charge {
-    budget: Budget,
+    budget: MessageBudget,
     pool: Pool,
     bytes: usize,
 }

@@ -9,7 +9,7 @@ use std::{
     mem::MaybeUninit,
     pin::Pin,
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
@@ -18,6 +18,7 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use futures_util::{future::BoxFuture, task::AtomicWaker};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::watch,
@@ -26,7 +27,6 @@ use tokio::{
 
 use crate::{
     Addr, ByteStream, Connection, Freshness, Listener, LookupError, Network, Role,
-    mutex::lock,
     names::{Answer, NameCache},
 };
 
@@ -209,32 +209,32 @@ impl FaultInjector {
     /// Lets `name` stand for `addrs`, or be unknown if there are none. To make an address silent,
     /// [`isolate`](Self::isolate) it under its own text.
     pub fn set_addrs(&self, name: &Addr, addrs: &[Addr]) {
-        lock(&self.state).names.insert(name.clone(), addrs.to_vec());
+        self.state.lock().names.insert(name.clone(), addrs.to_vec());
     }
 
     /// Like [`set_addrs`](Self::set_addrs), but only for the node called `label`.
     pub fn set_addrs_for(&self, label: &str, name: &Addr, addrs: &[Addr]) {
-        lock(&self.state).private_names.insert((label.into(), name.clone()), addrs.to_vec());
+        self.state.lock().private_names.insert((label.into(), name.clone()), addrs.to_vec());
     }
 
     /// Undoes [`set_addrs_for`](Self::set_addrs_for).
     pub fn forget_addrs_for(&self, label: &str, name: &Addr) {
-        lock(&self.state).private_names.remove(&(label.into(), name.clone()));
+        self.state.lock().private_names.remove(&(label.into(), name.clone()));
     }
 
     /// Sets how the name server of the node called `label` behaves.
     pub fn set_name_server(&self, label: &str, server: NameServer) {
-        lock(&self.state).name_servers.insert(label.into(), server);
+        self.state.lock().name_servers.insert(label.into(), server);
     }
 
     /// Lets the node called `label` forget all answers of its name server, as a new process would.
     pub fn forget_names(&self, label: &str) {
-        lock(&self.state).name_caches.remove(label);
+        self.state.lock().name_caches.remove(label);
     }
 
     /// Changes the faults, and lets the streams and connection attempts see the change.
     fn change<T>(&self, mutate: impl FnOnce(&mut FaultState) -> T) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         mutate(&mut state);
         let released = state.update_links();
         drop(state);
@@ -245,12 +245,12 @@ impl FaultInjector {
     }
 
     fn register_addr(&self, label: &str, addr: Addr) {
-        lock(&self.state).labels.insert(addr, label.into());
+        self.state.lock().labels.insert(addr, label.into());
     }
 
     /// Returns the outbound and inbound links between `label` and the node at `addr`.
     fn links(&self, label: &str, addr: &Addr) -> (Arc<Link>, Arc<Link>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let remote = state.labels.get(addr).cloned().unwrap_or_else(|| addr.to_string());
         (state.link(label, &remote), state.link(&remote, label))
     }
@@ -260,7 +260,7 @@ impl FaultInjector {
     }
 
     fn defer_close(&self, link: Arc<Link>, stream: Connection) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.deferred_closes.len() < MAX_DEFERRED_CLOSES {
             state.deferred_closes.push(DeferredClose { link, _stream: stream });
         }
@@ -329,7 +329,7 @@ impl Link {
             return now + self.delay();
         }
 
-        let mut busy_until = lock(&self.busy_until);
+        let mut busy_until = self.busy_until.lock();
         let start = busy_until.map_or(now, |until| until.max(now));
         let end = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
         *busy_until = Some(end);
@@ -341,12 +341,12 @@ impl Link {
     }
 
     fn register_wakers(&self, wakers: &Arc<StreamWakers>) {
-        lock(&self.wakers).push(Arc::downgrade(wakers));
+        self.wakers.lock().push(Arc::downgrade(wakers));
     }
 
     /// Wakes the streams that use this link, and forgets those that have been dropped.
     fn wake_streams(&self) {
-        lock(&self.wakers).retain(|wakers| {
+        self.wakers.lock().retain(|wakers| {
             let Some(wakers) = wakers.upgrade() else { return false };
             wakers.reader.wake();
             wakers.writer.wake();
@@ -376,7 +376,7 @@ impl FaultyNetwork {
 
     /// Starts to ask this node's name server for `name`.
     fn start_lookup(&self, name: &Addr) -> BoxFuture<'static, Answer> {
-        let state = lock(&self.faults.state);
+        let state = self.faults.state.lock();
         let server = state.name_servers.get(&self.label).copied().unwrap_or_default();
         let private = state.private_names.get(&(self.label.clone(), name.clone()));
         let addrs =
@@ -445,7 +445,7 @@ impl Network for FaultyNetwork {
         name: &'a Addr,
         freshness: Freshness,
     ) -> BoxFuture<'a, io::Result<Vec<Addr>>> {
-        let mut state = lock(&self.faults.state);
+        let mut state = self.faults.state.lock();
         let cache = state.name_caches.entry(self.label.clone());
         let cache = Arc::clone(cache.or_insert_with(|| Arc::new(NameCache::new())));
         Box::pin(

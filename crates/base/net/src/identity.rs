@@ -6,11 +6,12 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicU16, Ordering::Relaxed},
     },
 };
 
+use parking_lot::Mutex;
 use protocol::{ClusterId, ClusterVersion, NodeId};
 use tokio::{
     sync::Notify,
@@ -22,7 +23,6 @@ use crate::{
     Addr,
     handshake::{ConnectionRefusal, HandshakeError, Hello, NodeInfo, VERSIONS, VersionRange},
     limits::{CLUSTER_ID_WAIT, MAX_HELLO_FRAME, MAX_INFO_ADDRS, WAITING_REPORT_DELAY},
-    mutex::lock,
 };
 
 /// The identity that all connections of a node or client share. Cheap to clone.
@@ -161,13 +161,13 @@ impl Identity {
     /// Sets the members that [`NodeInfo::addrs`] lists.
     pub fn set_members(&self, addrs: impl IntoIterator<Item = (NodeId, Addr)>) {
         let others = addrs.into_iter().filter(|(node, _)| Some(*node) != self.0.node);
-        *lock(&self.0.addrs) = others.take(MAX_INFO_ADDRS).collect();
+        *self.0.addrs.lock() = others.take(MAX_INFO_ADDRS).collect();
     }
 
     /// Tells refused callers that this new node is waiting for `missing`. Also logs each change,
     /// once the wait that began at `start` has become long.
     pub fn report_waiting(&self, start: Instant, missing: String) {
-        let mut last = lock(&self.0.waiting);
+        let mut last = self.0.waiting.lock();
         let is_due = start.elapsed() >= WAITING_REPORT_DELAY;
         let is_repeat = last.as_ref().is_some_and(|last| last.is_logged && last.missing == missing);
         if is_due && !is_repeat {
@@ -199,13 +199,13 @@ impl Identity {
 
     pub(crate) fn info(&self) -> NodeInfo {
         let node = self.0.node.expect("a server has the identity of a node");
-        let addrs = lock(&self.0.addrs).clone();
+        let addrs = self.0.addrs.lock().clone();
         NodeInfo { node, cluster: self.cluster(), addrs, ..NodeInfo::default() }
     }
 
     /// Returns the time at which `node` has last connected to this node.
     pub(crate) fn last_call_from(&self, node: NodeId) -> Option<Instant> {
-        lock(&self.0.callers).get(&node).copied()
+        self.0.callers.lock().get(&node).copied()
     }
 
     /// Waits until this node or client may make calls.
@@ -249,7 +249,7 @@ impl Identity {
     ) -> Result<(), ConnectionRefusal> {
         // A node that calls is running, so this node may end its backoff toward that node.
         if let Some(node) = hello.node {
-            lock(&self.0.callers).insert(node, Instant::now());
+            self.0.callers.lock().insert(node, Instant::now());
         }
 
         // A founder needs its peers to get a cluster id.
@@ -273,7 +273,7 @@ impl Identity {
 
     /// Returns what this new node waits for, shortened so that a refusal fits a handshake frame.
     fn describe_missing(&self) -> String {
-        match &*lock(&self.0.waiting) {
+        match &*self.0.waiting.lock() {
             Some(report) => report.missing.chars().take(MAX_HELLO_FRAME / 8).collect(),
             None => "its peers".to_owned(),
         }

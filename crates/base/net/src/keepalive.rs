@@ -1,11 +1,8 @@
 //! Tells a slow server from a dead one: a call that has waited for half its timeout sends a ping.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{ops::Range, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tarpc::client::Channel;
 use tokio::time::{Instant, timeout_at};
@@ -15,7 +12,6 @@ use crate::{
     codec::{Incoming, Outgoing},
     context_until,
     limits::MAX_ATTEMPT_TIMEOUT,
-    mutex::lock,
 };
 
 /// A request that a live server answers at once.
@@ -96,17 +92,17 @@ impl Keepalive {
 
     /// Returns whether the latest answer to a ping is less than `age` old.
     pub(crate) fn has_answer_within(&self, age: Duration) -> bool {
-        lock(&self.answered_at).is_some_and(|answered_at| answered_at.elapsed() < age)
+        self.answered_at.lock().is_some_and(|answered_at| answered_at.elapsed() < age)
     }
 
     /// Returns the time of the latest answer to a ping, if it is after `start` and before `end`.
     fn answered_between(&self, start: Instant, end: Instant) -> Option<Instant> {
-        lock(&self.answered_at).filter(|answered_at| start < *answered_at && *answered_at < end)
+        self.answered_at.lock().filter(|answered_at| start < *answered_at && *answered_at < end)
     }
 
     /// Sends a ping, unless one is in flight.
     fn send(&self, ping: &Arc<dyn Ping>) {
-        let mut latest = lock(&self.ping);
+        let mut latest = self.ping.lock();
         if latest.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
@@ -118,7 +114,7 @@ impl Keepalive {
         let task = tokio::spawn(async move {
             let reply = client.call(context, ping.request()).await;
             if reply.is_ok_and(|reply| ping.is_healthy(reply)) {
-                *lock(&answered_at) = Some(Instant::now());
+                *answered_at.lock() = Some(Instant::now());
             }
         });
         *latest = Some(AbortOnDropHandle::new(task));

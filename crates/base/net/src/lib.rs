@@ -95,7 +95,6 @@ pub mod handshake;
 mod identity;
 mod keepalive;
 pub mod limits;
-mod mutex;
 mod names;
 mod network;
 mod peers;

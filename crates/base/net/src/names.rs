@@ -6,13 +6,14 @@
 //! An outdated address does no harm, because the handshake still checks the certificate, the cluster and
 //! the node.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Mutex};
+use std::{collections::BTreeMap, io, net::SocketAddr};
 
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType};
 use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -21,7 +22,6 @@ use tokio::{
 use crate::{
     Addr,
     limits::{LOOKUP_PATIENCE, MAX_NAMES},
-    mutex::lock,
 };
 
 /// Whether [`Network::resolve`](crate::Network::resolve) may return an earlier answer.
@@ -112,7 +112,7 @@ impl NameCache {
 
     /// Calls `change` with the entry of `name`, which then has the answer of any finished lookup.
     fn update<T>(&self, name: &Addr, change: impl FnOnce(&mut Name) -> T) -> T {
-        let mut names = lock(&self.names);
+        let mut names = self.names.lock();
         if names.len() >= MAX_NAMES
             && !names.contains_key(name)
             && let Some((oldest, _)) = names.iter().min_by_key(|(_, entry)| entry.used_at)

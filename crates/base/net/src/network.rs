@@ -4,13 +4,14 @@ use std::{
     collections::BTreeMap,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf},
@@ -21,7 +22,6 @@ use tokio_util::io::InspectWriter;
 
 use crate::{
     Addr, Freshness, Role,
-    mutex::lock,
     names::{NameCache, start_system_lookup},
 };
 
@@ -283,7 +283,7 @@ impl MemoryNetwork {
     }
 
     fn table(&self) -> MutexGuard<'_, ListenerTable> {
-        lock(&self.table)
+        self.table.lock()
     }
 
     fn bind(&self, requested: &Addr) -> io::Result<MemoryListener> {

@@ -18,44 +18,38 @@
 //! after a partition heals. But one such overdue attempt per peer keeps running, because a slow
 //! name server or link makes every attempt overdue. The first attempt to succeed ends the other.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    io,
-    marker::PhantomData,
-    pin::pin,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+mod connection;
+mod peer;
+mod per_class;
+
+use std::{collections::BTreeMap, io, marker::PhantomData, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{TryFutureExt, future::BoxFuture};
+use parking_lot::Mutex;
 use protocol::{NodeId, Rng};
 use serde::{Serialize, de::DeserializeOwned};
-use tarpc::client::{self, RpcError};
+use tarpc::client::RpcError;
 use tokio::{
     sync::oneshot,
-    task::AbortHandle,
     time::{Instant, timeout, timeout_at},
 };
-use tokio_util::{codec::Framed, task::AbortOnDropHandle};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Addr, CallError, ConnectError, Connection, ConnectionLimits, Denied, Identity, Network,
-    PeerTransport, Retries, RpcService, Server,
-    codec::{ClientCodec, Decode, Incoming, Outgoing, REPLY_TOO_LARGE},
+    PeerTransport, Retries,
+    codec::{Decode, Incoming, Outgoing, REPLY_TOO_LARGE},
     context_until,
     dial::dial,
     handshake::{HandshakeError, NodeInfo},
-    keepalive::{Keepalive, Ping, TypedPing},
-    limits::{
-        CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_ATTEMPT_TIMEOUT, MAX_BACKOFF,
-        MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, OVERDUE_CONNECT_TIMEOUT, READ_BUFFER_SIZE,
-    },
-    mutex::lock,
+    keepalive::{Ping, TypedPing},
+    limits::{CONNECT_TIMEOUT, LONG_CALL_THRESHOLD, MAX_ATTEMPT_TIMEOUT, OVERDUE_CONNECT_TIMEOUT},
     rpc::attempt_timeout,
 };
+use connection::{CallLimits, ClientConnection};
+pub use peer::PeerStatus;
+use peer::{Peer, PeerState};
+pub use per_class::{ConnectionClass, PerClassTransport};
 
 /// The configuration of [`Peers`].
 pub struct PeersConfig<Q> {
@@ -115,24 +109,6 @@ enum Route {
     Down(Option<Arc<ConnectError>>),
 }
 
-/// The time limits of one call.
-struct CallLimits {
-    timeout: Duration,
-    /// Whether the call got more than the usual time, because it is large or timed out before.
-    is_extended: bool,
-    /// The end of the caller's whole operation, which may cut the call off before its `timeout`.
-    give_up_at: Option<Instant>,
-    /// If set, `timeout` counts from the latest ping that the server has answered.
-    ping: Option<Arc<dyn Ping>>,
-}
-
-impl CallLimits {
-    /// Returns `deadline`, or the end of the caller's whole operation if that comes first.
-    fn cut_off(&self, deadline: Instant) -> Instant {
-        self.give_up_at.map_or(deadline, |at| at.min(deadline))
-    }
-}
-
 impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
     /// Creates the set of peers. Each connection is opened by its first call.
     pub fn new(network: Arc<dyn Network>, config: PeersConfig<Q>) -> Self {
@@ -164,7 +140,7 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
     #[must_use]
     pub fn reopen_as(&self, identity: Identity) -> Self {
         let shared = &self.pool.shared;
-        let mut table = lock(&shared.table);
+        let mut table = shared.table.lock();
         let config = PeersConfig {
             identity,
             service: shared.service.clone(),
@@ -279,7 +255,7 @@ impl ConnectionPool {
             _ => {}
         }
 
-        let cause = match (error, lock(&self.shared.table).peers.get(&to)) {
+        let cause = match (error, self.shared.table.lock().peers.get(&to)) {
             (CallError::NotConnected(Some(error)), _) => error.to_string(),
             (_, Some(peer)) => format!("{}: {error}", peer.addr),
             (_, None) => format!("{to}: {error}"),
@@ -291,7 +267,7 @@ impl ConnectionPool {
     /// [permanently](ConnectError::is_permanent).
     #[must_use]
     pub fn is_misconfigured(&self) -> bool {
-        let table = lock(&self.shared.table);
+        let table = self.shared.table.lock();
         let is_wrong = |peer: &Peer| {
             matches!(peer.state, PeerState::Down { .. })
                 && peer.last_error.as_ref().is_some_and(|error| error.is_permanent())
@@ -302,7 +278,7 @@ impl ConnectionPool {
     /// Returns the address and cause for each peer whose last connection attempt failed.
     #[must_use]
     pub fn connect_errors(&self) -> Vec<String> {
-        let table = lock(&self.shared.table);
+        let table = self.shared.table.lock();
         table
             .peers
             .values()
@@ -313,13 +289,13 @@ impl ConnectionPool {
     /// Returns the address of `node`, and the cause if the last connection attempt has failed.
     #[must_use]
     pub fn peer(&self, node: NodeId) -> Option<(Addr, Option<Arc<ConnectError>>)> {
-        let table = lock(&self.shared.table);
+        let table = self.shared.table.lock();
         table.peers.get(&node).map(|peer| (peer.addr.clone(), peer.last_error.clone()))
     }
 
     /// Sets the address of `node`, and closes any connection to its old address.
     pub fn set_addr(&self, node: NodeId, addr: Addr) {
-        let mut table = lock(&self.shared.table);
+        let mut table = self.shared.table.lock();
         if table.peers.get(&node).is_some_and(|peer| peer.addr == addr) {
             return;
         }
@@ -357,7 +333,7 @@ impl ConnectionPool {
 
     /// Removes `node` and closes its connection.
     pub fn remove(&self, node: NodeId) {
-        if let Some(old) = lock(&self.shared.table).peers.remove(&node) {
+        if let Some(old) = self.shared.table.lock().peers.remove(&node) {
             old.close();
         }
     }
@@ -365,12 +341,12 @@ impl ConnectionPool {
     /// Returns the connection state of each peer.
     #[must_use]
     pub fn status(&self) -> BTreeMap<NodeId, PeerStatus> {
-        lock(&self.shared.table).peers.iter().map(|(node, peer)| (*node, peer.status())).collect()
+        self.shared.table.lock().peers.iter().map(|(node, peer)| (*node, peer.status())).collect()
     }
 
     /// Closes all connections and aborts all connection attempts. Later calls fail.
     pub fn close(&self) {
-        let mut table = lock(&self.shared.table);
+        let mut table = self.shared.table.lock();
         table.is_closed = true;
         for peer in std::mem::take(&mut table.peers).into_values() {
             peer.close();
@@ -442,7 +418,7 @@ impl Shared {
     }
 
     fn last_error(&self, node: NodeId) -> Option<Arc<ConnectError>> {
-        lock(&self.table).peers.get(&node)?.last_error.clone()
+        self.table.lock().peers.get(&node)?.last_error.clone()
     }
 
     /// Logs a problem with a connection: as a warning in a node, and at debug level in a client.
@@ -496,7 +472,7 @@ impl Shared {
     fn disconnect(&self, node: NodeId, connection: &Arc<ClientConnection>) {
         connection.close();
 
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let PeerTable { peers, rng, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&node) else { return };
         if matches!(&peer.state, PeerState::Up(current) if Arc::ptr_eq(current, connection)) {
@@ -507,7 +483,7 @@ impl Shared {
 
     /// Finds the connection for a new call, and starts a connection attempt if one is due.
     fn route(self: &Arc<Self>, to: NodeId) -> Route {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         if table.is_closed {
             return Route::Down(None);
         }
@@ -590,7 +566,7 @@ impl Shared {
         addr: Addr,
         attempt: BoxFuture<'static, Result<Connection, HandshakeError>>,
     ) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let Some(peer) = table.peers.get_mut(&node).filter(|peer| peer.needs_connection(&addr))
         else {
             return;
@@ -615,7 +591,7 @@ impl Shared {
         addr: Addr,
         connected: Result<Connection, HandshakeError>,
     ) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let PeerTable { peers, rng, has_connected, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&node).filter(|peer| peer.needs_connection(&addr)) else {
             return;
@@ -650,303 +626,5 @@ impl Shared {
 impl Drop for ConnectionPool {
     fn drop(&mut self) {
         self.close();
-    }
-}
-
-/// The state of the connection to a peer, for diagnostics.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerStatus {
-    /// The peer has not been called yet, the connection was lost, or the last attempt failed.
-    Down {
-        /// The number of consecutive failed connection attempts.
-        failures: u32,
-        /// The error of the last attempt, if it failed.
-        last_error: Option<String>,
-    },
-    /// A connection attempt is in progress.
-    Connecting,
-    /// Connected.
-    Up,
-}
-
-struct Peer {
-    addr: Addr,
-    state: PeerState,
-    failures: u32,
-    /// The time of the last failure, if there was one.
-    failed_at: Instant,
-    last_error: Option<Arc<ConnectError>>,
-    /// A connection attempt that exceeded [`CONNECT_TIMEOUT`] but may still succeed.
-    overdue_attempt: Option<AbortOnDropHandle<()>>,
-}
-
-enum PeerState {
-    Down { retry_at: Instant },
-    Connecting { task: AbortHandle, waiters: Vec<oneshot::Sender<Arc<ClientConnection>>> },
-    Up(Arc<ClientConnection>),
-}
-
-/// An established connection to a peer.
-struct ClientConnection {
-    client: client::Channel<Outgoing, Incoming>,
-    has_replied: AtomicBool,
-    consecutive_timeouts: AtomicU32,
-    /// The start time of the first call that `consecutive_timeouts` counts.
-    silent_since: Mutex<Instant>,
-    /// The start time of each unfinished [`LongCall`], in the order of sending.
-    long_calls: Mutex<VecDeque<Instant>>,
-    keepalive: Keepalive,
-    /// The task that owns the connection.
-    dispatch: AbortOnDropHandle<()>,
-}
-
-/// An unfinished call with a long timeout, whose request or reply may be large.
-struct LongCall<'a> {
-    connection: &'a ClientConnection,
-    sent_at: Instant,
-}
-
-impl Drop for LongCall<'_> {
-    fn drop(&mut self) {
-        let mut calls = lock(&self.connection.long_calls);
-        let index = calls.iter().position(|sent_at| *sent_at == self.sent_at);
-        calls.remove(index.expect("every long call is listed"));
-    }
-}
-
-impl ClientConnection {
-    /// Starts tarpc's client on a connection whose handshake is done.
-    fn new(stream: Connection, limits: ConnectionLimits, decode: Decode) -> Self {
-        let mut config = client::Config::default();
-        config.max_in_flight_requests = limits.max_in_flight;
-        config.pending_request_buffer = limits.max_in_flight;
-
-        let codec = ClientCodec::new(limits.max_frame, decode);
-        let mut framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
-        framed.set_backpressure_boundary(FLUSH_THRESHOLD);
-
-        let client::NewClient { client, dispatch } = client::new(config, framed);
-        // Each call reports the connection's error itself.
-        let task = tokio::spawn(async {
-            let _ = dispatch.await;
-        });
-
-        Self {
-            keepalive: Keepalive::new(client.clone()),
-            client,
-            has_replied: AtomicBool::new(false),
-            consecutive_timeouts: AtomicU32::new(0),
-            silent_since: Mutex::new(Instant::now()),
-            long_calls: Mutex::default(),
-            dispatch: AbortOnDropHandle::new(task),
-        }
-    }
-
-    /// Notes that a call has got its reply, which shows that the connection is alive.
-    fn on_reply(&self) {
-        self.has_replied.store(true, Relaxed);
-        if self.consecutive_timeouts.load(Relaxed) != 0 {
-            self.consecutive_timeouts.store(0, Relaxed);
-        }
-    }
-
-    /// Counts a call that got no reply in time. Returns whether the connection appears to be dead.
-    fn on_timeout(&self, sent_at: Instant, limits: &CallLimits) -> bool {
-        let mut silent_since = lock(&self.silent_since);
-        let count = self.consecutive_timeouts.fetch_add(1, Relaxed) + 1;
-        if count == 1 {
-            *silent_since = sent_at;
-        }
-
-        if limits.give_up_at.is_some_and(|at| at < sent_at + limits.timeout) {
-            // The caller gave up early, so the peer may just be slow. Allow it one whole timeout.
-            return count >= MAX_CONSECUTIVE_TIMEOUTS && silent_since.elapsed() >= limits.timeout;
-        }
-        // One extended timeout is enough. Waiting for two more, each twice as long, would keep a
-        // dead connection open too long.
-        count >= MAX_CONSECUTIVE_TIMEOUTS || limits.is_extended
-    }
-
-    fn start_long_call(&self, sent_at: Instant) -> LongCall<'_> {
-        lock(&self.long_calls).push_back(sent_at);
-        LongCall { connection: self, sent_at }
-    }
-
-    /// Returns whether a call may have been queued behind a transfer that is still within its time
-    /// limit. Closing the connection would then restart that transfer, again and again.
-    fn is_behind_long_call(&self, sent_at: Instant) -> bool {
-        lock(&self.long_calls).front().is_some_and(|oldest| *oldest <= sent_at)
-    }
-
-    fn is_closed(&self) -> bool {
-        self.dispatch.is_finished()
-    }
-
-    /// Closes the connection immediately. tarpc would wait forever for a peer that has stopped
-    /// reading.
-    fn close(&self) {
-        self.dispatch.abort();
-    }
-}
-
-impl Peer {
-    fn new(addr: Addr) -> Self {
-        let now = Instant::now();
-        Self {
-            addr,
-            state: PeerState::Down { retry_at: now },
-            failures: 0,
-            failed_at: now,
-            last_error: None,
-            overdue_attempt: None,
-        }
-    }
-
-    fn needs_connection(&self, addr: &Addr) -> bool {
-        self.addr == *addr && !matches!(self.state, PeerState::Up(_))
-    }
-
-    fn on_connected(&mut self, connection: Arc<ClientConnection>) {
-        self.overdue_attempt = None;
-        if let PeerState::Connecting { task, waiters } = &mut self.state {
-            task.abort();
-            for waiter in waiters.drain(..) {
-                // The waiting call may have timed out.
-                let _ = waiter.send(Arc::clone(&connection));
-            }
-        }
-        self.last_error = None;
-        self.state = PeerState::Up(connection);
-    }
-
-    /// Handles a lost connection. One that has carried no reply counts as a failed attempt, to avoid
-    /// a busy loop against a server that closes every connection.
-    fn on_disconnected(&mut self, connection: &ClientConnection, rng: &mut Rng) {
-        if connection.has_replied.load(Relaxed) {
-            self.failures = 0;
-            self.state = PeerState::Down { retry_at: Instant::now() };
-        } else {
-            self.back_off(rng);
-        }
-    }
-
-    fn on_connect_failed(&mut self, error: ConnectError, rng: &mut Rng) {
-        self.last_error = Some(Arc::new(error));
-        self.back_off(rng);
-    }
-
-    /// Delays the next attempt by exponential backoff with jitter.
-    fn back_off(&mut self, rng: &mut Rng) {
-        let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
-        let delay = rng.between(backoff / 2, backoff);
-
-        self.failures = self.failures.saturating_add(1);
-        self.failed_at = Instant::now();
-        self.state = PeerState::Down { retry_at: self.failed_at + delay };
-    }
-
-    fn close(self) {
-        match self.state {
-            PeerState::Up(connection) => connection.close(),
-            PeerState::Connecting { task, .. } => task.abort(),
-            PeerState::Down { .. } => {}
-        }
-    }
-
-    fn status(&self) -> PeerStatus {
-        match &self.state {
-            PeerState::Up(connection) if !connection.is_closed() => PeerStatus::Up,
-            PeerState::Connecting { .. } => PeerStatus::Connecting,
-            PeerState::Up(_) | PeerState::Down { .. } => {
-                let last_error = self.last_error.as_ref().map(ToString::to_string);
-                PeerStatus::Down { failures: self.failures, last_error }
-            }
-        }
-    }
-}
-
-/// A class of traffic with its own connection, so that a heartbeat never queues behind a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConnectionClass {
-    /// Small and urgent: heartbeats, elections.
-    Control,
-    /// Calls that may wait long at the peer: forwarded client requests, snapshot chunks. They must
-    /// not fill the connection that consensus needs, nor close it by timing out.
-    Slow,
-    /// All other traffic, such as replication.
-    Bulk,
-}
-
-/// One connection for each [`ConnectionClass`] and peer, opened on first use.
-#[derive(Clone)]
-pub struct PerClassTransport<Q, R> {
-    control: Peers<Q, R>,
-    slow: Peers<Q, R>,
-    bulk: Peers<Q, R>,
-    classify: fn(&Q) -> ConnectionClass,
-}
-
-/// Returns the service name that [`ConnectionClass::Control`] connects to.
-fn control_service_name(service: &str) -> String {
-    format!("{service}-control")
-}
-
-impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
-    /// Creates the transport for a service that is mounted with [`Server::mount_per_class`].
-    pub fn new(
-        network: &Arc<dyn Network>,
-        config: PeersConfig<Q>,
-        classify: fn(&Q) -> ConnectionClass,
-    ) -> Self {
-        let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
-        let peers = |service, seed| {
-            let config = PeersConfig {
-                identity: identity.clone(),
-                service,
-                addrs: addrs.clone(),
-                limits,
-                call_timeout,
-                seed,
-            };
-            Peers::new(Arc::clone(network), config)
-        };
-
-        // Each class gets its own seed, so that their backoff jitter differs.
-        Self {
-            control: peers(control_service_name(&service), seed),
-            slow: peers(service.clone(), seed ^ 2),
-            bulk: peers(service, seed ^ 1),
-            classify,
-        }
-    }
-}
-
-impl<Q, R> PerClassTransport<Q, R> {
-    /// Returns the connections of each class.
-    #[must_use]
-    pub fn pools(&self) -> [Arc<ConnectionPool>; 3] {
-        [&self.control, &self.slow, &self.bulk].map(|peers| Arc::clone(&peers.pool))
-    }
-}
-
-impl Server {
-    /// Serves `service` under `name` to peers that use a [`PerClassTransport`].
-    #[must_use]
-    pub fn mount_per_class(self, name: &str, service: RpcService) -> Self {
-        self.mount(&control_service_name(name), service.clone()).mount(name, service)
-    }
-}
-
-impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for PerClassTransport<Q, R> {
-    fn call(
-        &self,
-        to: NodeId,
-        request: Q,
-    ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
-        match (self.classify)(&request) {
-            ConnectionClass::Control => self.control.call(to, request),
-            ConnectionClass::Slow => self.slow.call(to, request),
-            ConnectionClass::Bulk => self.bulk.call(to, request),
-        }
     }
 }

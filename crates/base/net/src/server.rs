@@ -34,7 +34,7 @@ use crate::{
     Caller, Connection, ConnectionLimits, Counters, Denied, Identity, Inbox, Listener, Role,
     RunningNode,
     admission::{Admission, Permit, Pool, WarningLimiter},
-    budget::Budget,
+    budget::MessageBudget,
     codec::{Decode, FrameError, Handler, Incoming, ServerCodec},
     handshake::{self, ConnectionRefusal, HandshakeError, Hello, NodeInfo},
     limits::{
@@ -52,9 +52,9 @@ pub struct Server {
     max_connections: usize,
     services: BTreeMap<String, RpcService>,
     counters: Arc<Counters>,
-    budget: Budget,
+    budget: MessageBudget,
     /// Only its pool for frames is used, so that a node never waits for the frames of clients.
-    node_frames: Budget,
+    node_frames: MessageBudget,
     refusal_warnings: WarningLimiter,
 }
 
@@ -67,8 +67,8 @@ impl Server {
             max_connections: MAX_CONNECTIONS,
             services: BTreeMap::new(),
             counters: Arc::new(Counters::default()),
-            budget: Budget::default(),
-            node_frames: Budget::default(),
+            budget: MessageBudget::default(),
+            node_frames: MessageBudget::default(),
             refusal_warnings: WarningLimiter::default(),
         }
     }
@@ -90,7 +90,7 @@ impl Server {
 
     /// Counts the frames of clients, and all unwritten replies, in `budget`.
     #[must_use]
-    pub fn budget(self, budget: Budget) -> Self {
+    pub fn budget(self, budget: MessageBudget) -> Self {
         Self { budget, ..self }
     }
 

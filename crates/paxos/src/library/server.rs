@@ -172,7 +172,7 @@ pub async fn start<C: Send + 'static>(
         .spawn(|| driver.run())
         .expect("the system can start a thread");
 
-    let handle = Handle { inbox: inbox.clone(), budget: Budget::new(), status };
+    let handle = Handle { inbox: inbox.clone(), budget: QueueBudget::new(), status };
     Ok((handle, Events { receiver, unread, inbox, network: Some(network), thread: Some(thread) }))
 }
 
@@ -200,7 +200,7 @@ impl<C> fmt::Debug for Refused<C> {
 /// and clones are cheap.
 pub struct Handle<C> {
     inbox: Sender<Input<C>>,
-    budget: Budget,
+    budget: QueueBudget,
     status: watch::Receiver<NodeStatus>,
 }
 
@@ -417,9 +417,9 @@ fn release_permit<C>(event: Event<Pending<C>>) -> Event<C> {
 
 /// Limits a queue to [`MAX_PENDING_REQUESTS`] items and [`MAX_PENDING_BYTES`].
 #[derive(Clone)]
-struct Budget(Arc<Semaphore>);
+struct QueueBudget(Arc<Semaphore>);
 
-impl Budget {
+impl QueueBudget {
     fn new() -> Self {
         Self(Arc::new(Semaphore::new(MAX_PENDING_BYTES)))
     }
@@ -432,7 +432,7 @@ impl Budget {
     }
 }
 
-/// A client, with its request's share of the [`Budget`].
+/// A client, with its request's share of the [`QueueBudget`].
 struct Pending<C> {
     client: C,
     _permit: OwnedSemaphorePermit,

@@ -10,12 +10,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use futures_util::future::{BoxFuture, join};
 use net::{Addr, CallError, Peers};
+use parking_lot::{Mutex, MutexGuard};
 use protocol::{Gid, NodeId};
 use tokio::{
     runtime::Handle,
@@ -78,7 +79,7 @@ impl Directory {
     }
 
     fn given(&self) -> MutexGuard<'_, BTreeMap<NodeId, Addr>> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+        self.given.lock()
     }
 
     /// Returns a directory for `peers` that knows what this one knows. `lookup` replaces this one's.

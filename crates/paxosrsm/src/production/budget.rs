@@ -1,4 +1,4 @@
-//! Counts the requests of clients and their replies in the node's [`Budget`], and refuses those beyond it.
+//! Counts the requests of clients and their replies in the node's [`MessageBudget`], and refuses those beyond it.
 //!
 //! A refused request gets `Busy`, and its client sends it again. The size of a reply is known only once the
 //! replica has produced it, so a reply that does not fit is dropped. The client of a query then gets `Busy`
@@ -12,16 +12,14 @@
 //! Refusing a large message is costly, because the node has received or produced all of it. If 200 clients
 //! each repeated 1 MiB ten times a second, the node would do nothing else. So such a `Busy` is sent late.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use net::{
     Inbox, InboxClosed, attempt_timeout,
-    budget::{Budget, Charge, Charged, Pool},
+    budget::{Charge, Charged, MessageBudget, Pool},
     limits::{LARGE_FRAME, MAX_DEADLINE},
 };
+use parking_lot::Mutex;
 use protocol::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -48,7 +46,7 @@ pub(crate) enum Origin {
 
 /// A budget, and the state machine's rule for its reserve.
 pub(crate) struct ClientBudget {
-    pub(crate) budget: Budget,
+    pub(crate) budget: MessageBudget,
     is_urgent: fn(&ClientRequest) -> bool,
     /// The time at which the latest refusal of a large message is sent.
     last_retry: Mutex<Instant>,
@@ -67,7 +65,7 @@ pub(crate) struct Admitted {
 pub(crate) struct Refused(Duration);
 
 impl ClientBudget {
-    pub(crate) fn new<M: StateMachine>(budget: Budget) -> Arc<Self> {
+    pub(crate) fn new<M: StateMachine>(budget: MessageBudget) -> Arc<Self> {
         let is_urgent = |request: &ClientRequest| {
             request.is_command
                 && M::Command::decode(&request.bytes).is_some_and(|command| M::is_urgent(&command))
@@ -106,7 +104,7 @@ impl ClientBudget {
 
         // Each refusal is sent after the previous one, later by the time that its bytes take at the
         // rate for retries.
-        let mut last = self.last_retry.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_retry.lock();
         let now = Instant::now();
         let gap = Duration::from_secs_f64(dropped_bytes as f64 / RETRY_BYTES_PER_SECOND);
         let delay = (last.duration_since(now) + gap)

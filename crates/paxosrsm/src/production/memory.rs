@@ -11,7 +11,7 @@
 
 use std::{iter::Sum, ops::Add, sync::Arc};
 
-use net::budget::Budget;
+use net::budget::MessageBudget;
 use serde::{Deserialize, Serialize};
 
 /// The memory for the program and its buffers, in bytes.
@@ -124,9 +124,9 @@ impl MemoryLimit {
     /// Returns a new budget for the requests of clients and their replies. Each of its pools has 1/32 of
     /// [`bytes_for_budgets`](Self::bytes_for_budgets).
     #[must_use]
-    pub fn budget(&self) -> Budget {
+    pub fn budget(&self) -> MessageBudget {
         let limit = self.clone();
-        Budget::new(move || {
+        MessageBudget::new(move || {
             usize::try_from(limit.bytes_for_budgets() / POOL_DIVISOR).unwrap_or(usize::MAX)
         })
     }

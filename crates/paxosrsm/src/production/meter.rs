@@ -1,7 +1,6 @@
 //! Counts and times the requests that clients send to one replica.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::message::RequestStats;
@@ -29,7 +28,7 @@ impl Meter {
     }
 
     fn stats(&self) -> MutexGuard<'_, RequestStats> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stats.lock()
     }
 
     pub(crate) fn begin(&self, is_command: bool) -> Measurement<'_> {

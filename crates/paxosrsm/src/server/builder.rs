@@ -9,7 +9,7 @@ use std::{
 };
 
 use net::{
-    Addr, Network, NodeAddrs, Parent, TcpNetwork, budget::Budget, limits::FIRST_CALL_TIMEOUT,
+    Addr, Network, NodeAddrs, Parent, TcpNetwork, budget::MessageBudget, limits::FIRST_CALL_TIMEOUT,
 };
 use protocol::{ClusterVersion, NodeId};
 use wal::{NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
@@ -53,7 +53,7 @@ pub(super) struct Options {
     pub(super) parent: Option<Parent>,
     pub(super) version: Option<ClusterVersion>,
     pub(super) memory: Option<MemoryLimit>,
-    pub(super) budget: Budget,
+    pub(super) budget: MessageBudget,
     pub(super) may_overfill: MayOverfill,
     /// `None` if the state machine does not need the group's time.
     pub(super) clock: Option<super::WallClock>,
@@ -70,7 +70,7 @@ impl Builder {
             parent: None,
             version: None,
             memory: None,
-            budget: Budget::default(),
+            budget: MessageBudget::default(),
             may_overfill: Box::new(|| false),
             clock: Some(Arc::new(std::time::SystemTime::now)),
         };
@@ -202,7 +202,7 @@ impl<E> Builder<E> {
 
     /// Sets the memory for the requests of clients and their replies, which several servers can share.
     /// Beyond it, a client is told to retry. Default: pools of 64 MiB.
-    pub fn budget(mut self, budget: Budget) -> Self {
+    pub fn budget(mut self, budget: MessageBudget) -> Self {
         self.options.budget = budget;
         self
     }

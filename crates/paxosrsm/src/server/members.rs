@@ -1,15 +1,11 @@
 //! What a node does with the memberships of its groups. It takes its peers' addresses and its
 //! cluster id from them, and says whom it waits for until it has them.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use futures_util::future::try_join;
 use net::{Addr, ConnectionPool, Identity, IdentityError, Inbox, Network, Parent};
+use parking_lot::{Mutex, MutexGuard};
 use paxos::{Membership, founding::Refusal};
 use protocol::{ClusterId, Gid, NodeId};
 use tokio::{
@@ -84,7 +80,7 @@ impl AddressBook {
     }
 
     fn groups(&self) -> MutexGuard<'_, BTreeMap<Gid, Addresses>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.groups.lock()
     }
 
     /// Tells the node's identity the members of all groups, and their addresses.

@@ -1,16 +1,11 @@
 //! The typed client of a service, which gives each concurrent request a session of its own.
 
-use std::{
-    any::type_name,
-    collections::BTreeMap,
-    marker::PhantomData,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{any::type_name, collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{CallError, ClientError, Identity, Network, NodeAddrs, Retries, TcpNetwork};
+use parking_lot::{Mutex, MutexGuard};
 use protocol::{ClusterId, Gid, NodeId};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -193,7 +188,7 @@ impl Shared {
     }
 
     fn idle(&self) -> MutexGuard<'_, Idle> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 
     async fn wait_for_permit(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{
     FaultInjector, Retries, RunningNode,
-    budget::{Budget, Charge, Pool},
+    budget::{Charge, MessageBudget, Pool},
 };
 use paxos::core::Paxos;
 use paxosrsm::{
@@ -90,7 +90,7 @@ fn asking(reply_bytes: usize) -> Ask {
 /// A group whose nodes have pools of 1 MiB.
 struct Fixture {
     _nodes: Vec<RunningNode>,
-    budgets: [Budget; 3],
+    budgets: [MessageBudget; 3],
     faults: FaultInjector,
     connections: Connections<Zeros>,
     leader: NodeId,
@@ -102,7 +102,7 @@ impl Fixture {
         let mut group = Group::new();
         let mut nodes = Vec::new();
         let faults = FaultInjector::new();
-        let budgets = [(); 3].map(|()| Budget::new(|| MIB));
+        let budgets = [(); 3].map(|()| MessageBudget::new(|| MIB));
         for (id, budget) in (1..).zip(&budgets) {
             let network = Arc::new(faults.wrap(group.network.clone(), &format!("n{id}")));
             let builder = group.builder(id).network(network).budget(budget.clone());

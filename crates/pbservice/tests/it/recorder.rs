@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use history_checker::{Invocation, Operation, ReturnValue, check};
+use parking_lot::Mutex;
 use pbservice::{Client, Error};
 use tokio::time::Instant;
 
@@ -54,12 +55,12 @@ impl Recorder {
     }
 
     fn record(&self, operation: Operation) {
-        self.0.history.lock().unwrap_or_else(PoisonError::into_inner).push(operation);
+        self.0.history.lock().push(operation);
     }
 
     /// Returns the number of completed operations and their maximum latency.
     pub fn stats(&self) -> (u64, Duration) {
-        let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let history = self.0.history.lock();
         let latencies = history.iter().filter_map(|op| Some(op.return_time? - op.call_time));
         (latencies.clone().count() as u64, Duration::from_nanos(latencies.max().unwrap_or(0)))
     }
@@ -67,7 +68,7 @@ impl Recorder {
     /// Asserts that the history is linearizable and has results that could have revealed a
     /// violation.
     pub fn assert_linearizable(&self) {
-        let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let history = self.0.history.lock().clone();
         let report = check(&history, CHECK_TIMEOUT);
         assert!(report.passed(), "linearizability: {report}");
     }

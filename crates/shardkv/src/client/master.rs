@@ -8,7 +8,7 @@ use protocol::Time;
 use shardmaster::{Command, ConfigNum, Gid, Query, QueryResult, Response};
 use tokio::sync::oneshot;
 
-use super::{Client, Error, lock};
+use super::{Client, Error};
 use crate::limits::Limits;
 
 /// The delay after a failed call.
@@ -35,7 +35,7 @@ pub(super) enum MasterRequest {
 pub(super) struct MasterCalls {
     maps: tokio::sync::Mutex<Caller>,
     ids: tokio::sync::Mutex<Caller>,
-    renewal: std::sync::Mutex<Renewal>,
+    renewal: parking_lot::Mutex<Renewal>,
 }
 
 /// Fetches either maps or client ids. Its mutex is held for a whole call, and the requests that
@@ -74,7 +74,7 @@ impl MasterCalls {
         Self {
             maps: new_caller(),
             ids: new_caller(),
-            renewal: std::sync::Mutex::new(Renewal::new(now, limits)),
+            renewal: parking_lot::Mutex::new(Renewal::new(now, limits)),
         }
     }
 }
@@ -83,7 +83,7 @@ impl Client {
     /// Returns whether the next request waits for a new client id, as this one may have expired.
     #[must_use]
     pub fn is_stale(&self) -> bool {
-        lock(&self.shared.master.renewal).should_wait(self.environment().now())
+        self.shared.master.renewal.lock().should_wait(self.environment().now())
     }
 
     /// Renews the client id in the background, and waits for that only if the id may have expired.
@@ -95,7 +95,7 @@ impl Client {
         let now = self.environment().now();
         let timeout = self.limits().master_timeout;
         let should_wait = {
-            let mut renewal = lock(&self.shared.master.renewal);
+            let mut renewal = self.shared.master.renewal.lock();
             let should_wait = renewal.should_wait(now);
             if now < renewal.next_attempt && !should_wait {
                 return;
@@ -159,7 +159,7 @@ impl Client {
     fn stop_waiting_for_renewal(&self) {
         self.environment().trace("client id not renewed in time");
         let until = self.environment().now().plus(self.limits().master_timeout * NO_WAIT_TIMEOUTS);
-        let mut renewal = lock(&self.shared.master.renewal);
+        let mut renewal = self.shared.master.renewal.lock();
         renewal.wait_from = renewal.wait_from.max(until);
     }
 
@@ -241,7 +241,7 @@ impl Client {
         let Response::Registered(id) = response else { return Err(Error::Malformed) };
 
         shared.clerk().set_client_id(id);
-        *lock(&shared.master.renewal) = Renewal::new(started, &shared.limits);
+        *shared.master.renewal.lock() = Renewal::new(started, &shared.limits);
         Ok(())
     }
 }

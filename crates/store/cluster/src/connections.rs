@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use futures_util::future::{join, join_all, select_ok};
 use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::FIRST_CALL_TIMEOUT};
+use parking_lot::{Mutex, MutexGuard};
 use paxosrsm::{Client, Codec, Service, message::ReplicaStatus, sessions::Sessions};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Query, QueryResult, ShardMaster};
@@ -365,7 +366,7 @@ impl Connections {
     }
 
     fn versions(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.versions.lock()
     }
 
     /// Asks whether `node` is up. If the caller is a node, also sends `registry` to a node that lacks it.

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use net::{
     Addr, Identity, Network, fetch_info, handshake::INFO_SERVICE, limits::FIRST_CALL_TIMEOUT,
 };
+use parking_lot::{Mutex, MutexGuard};
 use paxosrsm::{message::NodeStatus, sessions::Sessions};
 use protocol::{ClusterId, DiskHealth, Gid, NodeId};
 use tokio::time::timeout;
@@ -129,7 +130,7 @@ impl Prober {
     }
 
     fn contact(&self) -> MutexGuard<'_, Option<Arc<Contact>>> {
-        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contact.lock()
     }
 
     /// Returns the connections to the node `id`, which are new unless it is the node of the last probe.

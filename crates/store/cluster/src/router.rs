@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use futures_util::future::BoxFuture;
@@ -16,6 +16,7 @@ use net::{
     handshake::read_hello,
     limits::{HANDSHAKE_TIMEOUT, MAX_HANDSHAKES, MIN_ACCEPT_BACKOFF},
 };
+use parking_lot::{Mutex, MutexGuard};
 use paxosrsm::{Service, StateMachine};
 use tokio::{
     sync::mpsc,
@@ -100,7 +101,7 @@ impl Router {
     }
 
     fn servers(&self) -> MutexGuard<'_, BTreeMap<String, mpsc::Sender<Connection>>> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.servers.lock()
     }
 }
 

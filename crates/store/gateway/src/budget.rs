@@ -14,13 +14,14 @@ mod table;
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use paxosrsm::memory::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
 use tokio::{task::yield_now, time::sleep};
@@ -28,7 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     metrics::{Metrics, Protocol},
-    mutex::lock,
     outages::Outages,
 };
 use semaphore::FairSemaphore;
@@ -122,7 +122,7 @@ impl Default for Limits {
 pub(crate) struct PortFull(usize);
 
 /// The resources of a gateway.
-pub(crate) struct Budget {
+pub(crate) struct ConnectionBudget {
     table: Mutex<Table>,
     store: FairSemaphore,
     scripts: FairSemaphore,
@@ -131,7 +131,7 @@ pub(crate) struct Budget {
     pub(crate) outages: Outages,
 }
 
-impl Budget {
+impl ConnectionBudget {
     pub(crate) fn new(limits: Limits, metrics: Arc<Metrics>) -> Self {
         Self {
             table: Mutex::new(Table::new(limits, metrics)),
@@ -147,7 +147,7 @@ impl Budget {
         loop {
             sleep(LIMITS_INTERVAL).await;
             let limits = limits();
-            lock(&self.table).set_limits(limits);
+            self.table.lock().set_limits(limits);
             self.store.resize(limits.store_permits);
             self.scripts.resize(limits.scripts);
         }
@@ -155,11 +155,11 @@ impl Budget {
 
     /// Opens the account of a new connection. The caller must [close](Account::close) it.
     pub(crate) async fn open(self: &Arc<Self>, port: Protocol, peer: SocketAddr) -> Arc<Account> {
-        if lock(&self.table).should_wait(port) {
+        if self.table.lock().should_wait(port) {
             // Lets the latest connections log in, and the evicted ones free their files.
             yield_now().await;
         }
-        let (id, eviction) = lock(&self.table).insert(port, peer);
+        let (id, eviction) = self.table.lock().insert(port, peer);
         Arc::new(Account {
             budget: Arc::clone(self),
             id,
@@ -170,13 +170,13 @@ impl Budget {
 
     /// Returns the bytes that count against [`Limits::memory_bytes`].
     pub(crate) fn memory_bytes(&self) -> usize {
-        lock(&self.table).memory_bytes()
+        self.table.lock().memory_bytes()
     }
 }
 
-/// One connection's use of the [`Budget`].
+/// One connection's use of the [`ConnectionBudget`].
 pub(crate) struct Account {
-    budget: Arc<Budget>,
+    budget: Arc<ConnectionBudget>,
     pub(crate) id: u64,
     eviction: CancellationToken,
     /// The bytes that the connection has handled in its present turn.
@@ -195,29 +195,29 @@ impl Account {
 
     /// Returns why the connection has been evicted, if it has.
     pub(crate) fn eviction_cause(&self) -> Option<&'static str> {
-        lock(&self.budget.table).eviction_cause(self.id)
+        self.budget.table.lock().eviction_cause(self.id)
     }
 
     /// Records that the connection has ended.
     pub(crate) fn close(&self) {
-        lock(&self.budget.table).remove(self.id);
+        self.budget.table.lock().remove(self.id);
     }
 
     /// Records who is logged in, if anybody. After an error, the connection must end.
     pub(crate) fn set_user(&self, user: Option<&str>) -> Result<(), PortFull> {
-        lock(&self.budget.table).set_user(self.id, user)
+        self.budget.table.lock().set_user(self.id, user)
     }
 
     /// Runs a probe. Meanwhile the connection is the last to give way to a new one.
     pub(crate) async fn probe<T>(&self, probe: impl Future<Output = T>) -> T {
-        lock(&self.budget.table).set_probing(self.id, true);
+        self.budget.table.lock().set_probing(self.id, true);
         let result = probe.await;
-        lock(&self.budget.table).set_probing(self.id, false);
+        self.budget.table.lock().set_probing(self.id, false);
         result
     }
 
     pub(crate) fn user(&self) -> UserName {
-        lock(&self.budget.table).user(self.id).unwrap_or_default()
+        self.budget.table.lock().user(self.id).unwrap_or_default()
     }
 
     /// Counts `bytes` of memory until the result is dropped.
@@ -270,7 +270,7 @@ impl Account {
         }
 
         // An evicted connection frees its memory when its task runs next.
-        while lock(&self.budget.table).is_overdrawn() {
+        while self.budget.table.lock().is_overdrawn() {
             yield_now().await;
         }
     }
@@ -291,7 +291,7 @@ impl Charge {
     pub(crate) fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before != bytes {
-            lock(&self.account.budget.table).replace_bytes(self.account.id, before, bytes);
+            self.account.budget.table.lock().replace_bytes(self.account.id, before, bytes);
         }
     }
 }

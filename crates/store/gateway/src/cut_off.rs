@@ -3,14 +3,13 @@
 //! A load balancer sends only new connections elsewhere, and most libraries keep a connection whatever
 //! errors it returns. So the gateway must close the connections that it cannot serve.
 
-use std::{pin::pin, sync::Mutex, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use cluster::{Client, Error};
 use net::ClientError::Unavailable;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-
-use crate::mutex::lock;
 
 /// The time without any group after which a gateway is cut off. Elections and restarts take less.
 pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_secs(30);
@@ -26,11 +25,11 @@ pub(crate) struct CutOff(Mutex<CancellationToken>);
 impl CutOff {
     /// Returns a token that is cancelled if the gateway is cut off now, or as soon as it is.
     pub(crate) fn token(&self) -> CancellationToken {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 
     pub(crate) fn is_cut_off(&self) -> bool {
-        lock(&self.0).is_cancelled()
+        self.0.lock().is_cancelled()
     }
 
     /// Keeps checking whether a group answers. `client` returns the gateway's client, once that is
@@ -51,7 +50,7 @@ impl CutOff {
 
             reached.await;
             tracing::warn!("a group answers again, so Redis connections are served again");
-            *lock(&self.0) = CancellationToken::new();
+            *self.0.lock() = CancellationToken::new();
         }
     }
 }

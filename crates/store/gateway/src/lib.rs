@@ -38,7 +38,6 @@ mod cut_off;
 mod http;
 mod metrics;
 pub mod monitor;
-mod mutex;
 mod outages;
 mod redis;
 mod server;

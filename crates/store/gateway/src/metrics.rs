@@ -5,14 +5,13 @@ mod samples;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use protocol::Histogram;
 pub use samples::{Labels, Samples};
-
-use crate::mutex::lock;
 
 /// The least time between two log lines about refusals with the same protocol and cause.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -102,7 +101,7 @@ impl Metrics {
         outcome: Outcome,
         duration: Duration,
     ) {
-        let mut all = lock(&self.requests);
+        let mut all = self.requests.lock();
         let requests = all.entry((protocol, command)).or_default();
         requests.outcomes[outcome as usize] += 1;
         requests.durations.record(duration);
@@ -110,7 +109,7 @@ impl Metrics {
 
     /// Counts a refusal, and logs it at a bounded rate.
     pub(crate) fn refusal(&self, protocol: Protocol, cause: Refusal, peer: SocketAddr) {
-        let mut refusals = lock(&self.refusals);
+        let mut refusals = self.refusals.lock();
         let Refusals { count, logged_at } = &mut refusals[protocol as usize][cause as usize];
         *count += 1;
 
@@ -124,7 +123,7 @@ impl Metrics {
 
     /// Adds the present counts to the samples of a scrape.
     pub(crate) fn add_to(&self, samples: &mut Samples) {
-        for (protocol, refusals) in PROTOCOLS.into_iter().zip(&*lock(&self.refusals)) {
+        for (protocol, refusals) in PROTOCOLS.into_iter().zip(&*self.refusals.lock()) {
             for (cause, Refusals { count, .. }) in REFUSALS.into_iter().zip(refusals) {
                 let help = "Failed logins, and connections that were closed at a limit.";
                 let labels = [("protocol", protocol), ("cause", cause)];
@@ -138,7 +137,7 @@ impl Metrics {
             samples.gauge("synod_connections", help, &[("protocol", protocol)], open as f64);
         }
 
-        for (&(protocol, command), requests) in lock(&self.requests).iter() {
+        for (&(protocol, command), requests) in self.requests.lock().iter() {
             let labels = [("protocol", PROTOCOLS[protocol as usize]), ("command", command)];
             let help = "Durations of the gateway's requests.";
             samples.histogram("synod_request_duration_seconds", help, &labels, &requests.durations);

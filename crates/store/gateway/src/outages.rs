@@ -8,13 +8,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     iter::once,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
 use datastore::{Error, KeyRange};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use shardkv::{Gid, ShardId, ShardMap};
 use tokio::time::{MissedTickBehavior, interval};
 use txn2pc::{
@@ -22,7 +23,7 @@ use txn2pc::{
     layer::{ShardReply, ShardRequest},
 };
 
-use crate::{Store, mutex::lock};
+use crate::Store;
 
 /// How often the gateway asks each group whether it works.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +58,7 @@ struct Locks {
 impl Outages {
     /// Returns whether any request would be refused.
     pub(crate) fn is_a_group_down(&self) -> bool {
-        lock(&self.0).is_some()
+        self.0.lock().is_some()
     }
 
     /// Fails, as not applied, if a read of one of `keys` needs a group that is down.
@@ -65,7 +66,7 @@ impl Outages {
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<(), Error> {
-        let Some(outage) = &*lock(&self.0) else { return Ok(()) };
+        let Some(outage) = &*self.0.lock() else { return Ok(()) };
         refuse(keys.into_iter().find_map(|key| outage.awaited_by_read(key.as_ref())))
     }
 
@@ -74,7 +75,7 @@ impl Outages {
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<(), Error> {
-        let Some(outage) = &*lock(&self.0) else { return Ok(()) };
+        let Some(outage) = &*self.0.lock() else { return Ok(()) };
         refuse(keys.into_iter().find_map(|key| outage.awaited_by_write(key.as_ref())))
     }
 
@@ -94,13 +95,13 @@ impl Outages {
 
     /// Fails, as not applied, if no working group can be asked for the time of `key`.
     pub(crate) fn check_time(&self, key: &[u8]) -> Result<(), Error> {
-        let Some(outage) = &*lock(&self.0) else { return Ok(()) };
+        let Some(outage) = &*self.0.lock() else { return Ok(()) };
         refuse(outage.shards.get(&outage.map.shard_of(key)))
     }
 
     /// Returns some key that a working group serves. Without an outage, that is the empty key.
     pub(crate) fn served_key(&self) -> Bytes {
-        let Some(outage) = &*lock(&self.0) else { return Bytes::new() };
+        let Some(outage) = &*self.0.lock() else { return Bytes::new() };
         let mut keys = (0..=u16::MAX).map(u16::to_le_bytes);
         let served = keys.find(|key| !outage.shards.contains_key(&outage.map.shard_of(key)));
         served.map_or_else(Bytes::new, |key| Bytes::copy_from_slice(&key))
@@ -108,7 +109,7 @@ impl Outages {
 
     /// Fails, as not applied, if one of `shards` needs a group that is down.
     pub(crate) fn check_shards(&self, shards: &[ShardId]) -> Result<(), Error> {
-        let Some(outage) = &*lock(&self.0) else { return Ok(()) };
+        let Some(outage) = &*self.0.lock() else { return Ok(()) };
         refuse(shards.iter().find_map(|shard| outage.shards.get(shard)))
     }
 
@@ -121,7 +122,7 @@ impl Outages {
             let Some(client) = store.connected_client() else { continue };
             let client = client.transactions().clone().with_timeout(DOWN_AFTER);
             let outage = Outage::find(&client).await;
-            *lock(&self.0) = outage;
+            *self.0.lock() = outage;
         }
     }
 }

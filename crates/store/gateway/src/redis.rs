@@ -26,12 +26,10 @@ mod session;
 mod table;
 mod transaction;
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
 use net::Connection;
+use parking_lot::Mutex;
 
 use crate::{
     budget::Account,

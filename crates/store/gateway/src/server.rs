@@ -28,7 +28,7 @@ use tokio_util::{
 
 use crate::{
     Monitor, Store,
-    budget::{Account, Budget, CurrentLimits, Limits},
+    budget::{Account, ConnectionBudget, CurrentLimits, Limits},
     cut_off::CutOff,
     http,
     metrics::{Metrics, Protocol},
@@ -191,7 +191,7 @@ impl Servers {
     ) -> (Arc<Self>, DropGuard) {
         let shutdown = CancellationToken::new();
         let metrics = Arc::<Metrics>::default();
-        let budget = Arc::new(Budget::new(limits(), Arc::clone(&metrics)));
+        let budget = Arc::new(ConnectionBudget::new(limits(), Arc::clone(&metrics)));
         let stopping = shutdown.child_token();
         let shared = Arc::new(Shared {
             store,

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    budget::{Account, Budget},
+    budget::{Account, ConnectionBudget},
     cut_off::CutOff,
     metrics::Metrics,
     users::Users,
@@ -31,7 +31,7 @@ pub(crate) struct Shared {
     pub(crate) store: Option<Store>,
     pub(crate) users: Users,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<ConnectionBudget>,
     pub(crate) cut_off: CutOff,
     /// Tells connections to finish their running requests and close.
     pub(crate) shutdown: CancellationToken,

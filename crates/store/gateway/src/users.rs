@@ -16,10 +16,11 @@ use std::{
     collections::BTreeMap,
     fmt, fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError, RwLock},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::RwLock;
 use ring::{
     digest::{SHA256, digest},
     rand::SystemRandom,
@@ -268,7 +269,7 @@ impl Users {
         }
 
         let login = login?;
-        let file = self.file.read().unwrap_or_else(PoisonError::into_inner);
+        let file = self.file.read();
         let Entry { password_sha256, role, prefixes, scripts } = file.users.get(&login.name)?;
         // The comparison takes constant time, so its duration reveals nothing about the digest.
         if !bool::from(password_sha256.ct_eq(&login.password_sha256)) {
@@ -296,7 +297,7 @@ impl Users {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             match read(path) {
                 Ok(file) => {
-                    *self.file.write().unwrap_or_else(PoisonError::into_inner) = file;
+                    *self.file.write() = file;
                     last_problem = None;
                 }
                 // A problem that lasts is logged only once.

@@ -1,12 +1,13 @@
 //! The memory that a server may use: `--memory`, or that of its container or machine.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytesize::ByteSize;
 use clap::Args;
+use parking_lot::Mutex;
 use paxosrsm::memory::MemoryLimit;
 use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 
@@ -77,7 +78,7 @@ fn cached(
 
     let cache = Mutex::new(Cache { read, read_at: Instant::now(), value: initial });
     Arc::new(move || {
-        let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = cache.lock();
         if cache.read_at.elapsed() >= interval {
             cache.read_at = Instant::now();
             if let Some(value) = (cache.read)() {

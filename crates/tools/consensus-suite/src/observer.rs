@@ -6,9 +6,10 @@
 use std::{
     cell::RefCell,
     fmt::{self, Write},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use protocol::{NodeId, Time};
 use tracing::{Metadata, field::Field, span};
 
@@ -95,11 +96,11 @@ pub(crate) struct RunningCall(Arc<Mutex<Option<Call>>>);
 
 impl RunningCall {
     pub(crate) fn set(&self, call: Option<Call>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = call;
+        *self.0.lock() = call;
     }
 
     pub(crate) fn get(&self) -> Option<Call> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 use crate::{
     history::{Completion, Invocation, Operation, ReturnValue, quote},
     problem::{Entry, Op, Problem, is_write},
-    search::{Budget, SearchResult, search},
+    search::{SearchBudget, SearchResult, search},
 };
 
 /// Search budget per key in the first of two rounds. Keys that exceed it wait for the unlimited
@@ -134,7 +134,7 @@ pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
                 out_of_time.push((key, entries));
                 continue;
             }
-            match search(&Problem::new(entries), Budget { deadline, max_choices }) {
+            match search(&Problem::new(entries), SearchBudget { deadline, max_choices }) {
                 SearchResult::Linearizable => {}
                 SearchResult::NotLinearizable => {
                     let deadline = deadline.min(Instant::now() + shrink_timeout);
@@ -355,7 +355,7 @@ fn prefix_until<'a>(entries: &[Entry<'a>], last: End) -> Vec<Entry<'a>> {
 }
 
 fn is_proven_illegal(entries: &[Entry<'_>], deadline: Instant, max_choices: u64) -> bool {
-    let budget = Budget { deadline, max_choices };
+    let budget = SearchBudget { deadline, max_choices };
     search(&Problem::new(entries), budget) == SearchResult::NotLinearizable
 }
 

@@ -32,7 +32,7 @@ pub(crate) enum SearchResult {
     Linearizable,
     /// No linearization exists.
     NotLinearizable,
-    /// The [`Budget`] was exhausted.
+    /// The [`SearchBudget`] was exhausted.
     OutOfTime,
     /// [`MAX_VISITED_STATES`] was reached.
     OutOfMemory,
@@ -40,7 +40,7 @@ pub(crate) enum SearchResult {
 
 /// The limits of one search.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Budget {
+pub(crate) struct SearchBudget {
     pub(crate) deadline: Instant,
     pub(crate) max_choices: u64,
 }
@@ -89,7 +89,7 @@ enum Mode {
 }
 
 /// Searches for a linearization, trying the faster modes first.
-pub(crate) fn search(problem: &Problem<'_>, budget: Budget) -> SearchResult {
+pub(crate) fn search(problem: &Problem<'_>, budget: SearchBudget) -> SearchResult {
     if problem.is_contradictory || has_duplicate_write_version(problem) {
         return SearchResult::NotLinearizable;
     }
@@ -135,7 +135,7 @@ impl<'p, 'a> Search<'p, 'a> {
         }
     }
 
-    fn run(mut self, budget: Budget) -> SearchResult {
+    fn run(mut self, budget: SearchBudget) -> SearchResult {
         let mut tried = 0;
         loop {
             // Take the steps that need no choice.

@@ -1,10 +1,6 @@
 //! Serves the page and its JSON interface to the local machine.
 
-use std::{
-    fs,
-    io::Write,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{fs, io::Write, sync::Arc};
 
 use anyhow::{Context, Result, ensure};
 use axum::{
@@ -15,6 +11,7 @@ use axum::{
     response::{Html, IntoResponse, Response},
     routing::{get, post},
 };
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -154,9 +151,7 @@ async fn with_worker(
     lab: Arc<Lab>,
     work: impl FnOnce(&Catalog, &mut Worker) -> Result<Value> + Send + 'static,
 ) -> Response {
-    let result = tokio::task::spawn_blocking(move || {
-        work(&lab.catalog, &mut lab.worker.lock().unwrap_or_else(PoisonError::into_inner))
-    });
+    let result = tokio::task::spawn_blocking(move || work(&lab.catalog, &mut lab.worker.lock()));
     // A mistaken command is an answer like any other, which keeps the browser's console clean.
     let result = result.await.unwrap_or_else(|panic| Err(panic.into()));
     Json(result.unwrap_or_else(|error| json!({ "error": format!("{error:#}") }))).into_response()

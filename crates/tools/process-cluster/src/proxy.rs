@@ -8,11 +8,12 @@ use std::{
     collections::BTreeMap,
     io,
     num::NonZeroU64,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use net::{Addr, Network, TcpNetwork, handshake, limits::MIN_ACCEPT_BACKOFF};
+use parking_lot::{Mutex, MutexGuard};
 use protocol::NodeId;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -59,7 +60,7 @@ struct Transmissions {
 
 impl Throttle {
     fn senders(&self) -> MutexGuard<'_, BTreeMap<NodeId, Transmissions>> {
-        self.senders.lock().unwrap_or_else(PoisonError::into_inner)
+        self.senders.lock()
     }
 
     /// Queues `bytes` behind the earlier ones of `sender`, and returns when they will be sent.

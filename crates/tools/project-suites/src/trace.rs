@@ -5,10 +5,10 @@
 use std::{
     collections::VecDeque,
     fmt::{self, Write},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use project::machine::{CALL_EVENTS, name};
 use protocol::NodeId;
 use tracing::{
@@ -89,7 +89,7 @@ fn with_names(text: &str) -> String {
 }
 
 fn trace() -> MutexGuard<'static, Trace> {
-    TRACE.lock().unwrap_or_else(PoisonError::into_inner)
+    TRACE.lock()
 }
 
 /// Makes the `tracing` events of this process part of the trace. With `is_printing`, each event is printed.

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use lockmgr::StartTimestamp;
 use protocol::Time;
 
-use super::{Client, lock};
+use super::Client;
 use crate::command::TxnStart;
 
 /// How long a client uses a correction. The time is limited because the client's or the leader's
@@ -66,7 +66,7 @@ impl Client {
 
     /// Corrects `start` if a leader has recently refused a timestamp of this client.
     pub(crate) fn corrected(&self, start: TxnStart) -> TxnStart {
-        match *lock(&self.shared.correction) {
+        match *self.shared.correction.lock() {
             Some(correction) => correction.apply(start, self.now()),
             None => start,
         }
@@ -75,7 +75,7 @@ impl Client {
     /// Notes the time of a leader that has refused a timestamp.
     pub(super) fn correct_clock(&self, leader: StartTimestamp) {
         self.environment().trace("client corrected its clock");
-        *lock(&self.shared.correction) =
+        *self.shared.correction.lock() =
             Some(Correction::new(leader, self.read_clock(), self.now()));
     }
 }

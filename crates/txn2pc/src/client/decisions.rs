@@ -3,12 +3,11 @@
 //! Votes arrive together, because a group commits its log in batches. The decisions that follow
 //! from them can therefore share a request without waiting for each other.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use shardkv::{Error, Gid, layer::Map};
 use tokio::sync::oneshot;
 
-use super::{Client, lock};
+use super::Client;
 use crate::{
     command::{Command, Decision, MAX_DECISIONS, Response},
     commit::votes::TxnStatus,
@@ -44,7 +43,7 @@ impl Client {
 
         let (sender, statuses) = oneshot::channel();
         {
-            let mut batches = lock(&self.shared.batches);
+            let mut batches = self.shared.batches.lock();
             let batch = batches.entry(gid).or_default();
             if batch.decisions.len() + decisions.len() > MAX_DECISIONS {
                 return Ok(None);
@@ -64,7 +63,7 @@ impl Client {
     async fn send_batch(self, gid: Gid) {
         // The other coordinators that have their votes run first.
         tokio::task::yield_now().await;
-        let batch = lock(&self.shared.batches).swap_remove(&gid);
+        let batch = self.shared.batches.lock().swap_remove(&gid);
         let Batch { decisions, callers } = batch.unwrap_or_default();
 
         let shards = decisions.iter().map(|decision| decision.shard).collect();

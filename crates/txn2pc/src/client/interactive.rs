@@ -10,17 +10,18 @@ mod read_set;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
 };
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use protocol::Time;
 use shardkv::{Gid, ShardId};
 use table::Timestamp;
 
 use super::{
-    Client, Error, MIN_BACKOFF, UnusedId, check_read_size, lock,
+    Client, Error, MIN_BACKOFF, UnusedId, check_read_size,
     snapshot_read::{SnapshotRead, SnapshotReadResult},
 };
 use crate::{
@@ -283,7 +284,7 @@ impl Txn {
     }
 
     fn state(&self) -> MutexGuard<'_, TxnState> {
-        lock(&self.inner.state)
+        self.inner.state.lock()
     }
 
     fn buffer(&self, key: impl Into<Bytes>, op: Op) {
@@ -484,11 +485,11 @@ impl TxnState {
 
 impl Inner {
     fn start(&self) -> TxnStart {
-        *lock(&self.start)
+        *self.start.lock()
     }
 
     async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
-        let has_locks = !lock(&self.state).locked_keys.is_empty();
+        let has_locks = !self.state.lock().locked_keys.is_empty();
         Ok(Client { has_locks, ..self.client.clone() }.request(request).await?)
     }
 
@@ -553,7 +554,7 @@ impl Inner {
     /// Takes the transaction's state. A [`Txn`] that outlives this call acquires no more locks.
     fn finish(&self) -> TxnState {
         std::mem::replace(
-            &mut *lock(&self.state),
+            &mut *self.state.lock(),
             TxnState { is_finished: true, ..TxnState::default() },
         )
     }

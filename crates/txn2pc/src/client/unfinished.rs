@@ -15,13 +15,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use futures_util::future::{BoxFuture, try_join_all};
+use parking_lot::Mutex;
 use protocol::Time;
 use shardkv::{
     ShardId,
@@ -29,7 +30,7 @@ use shardkv::{
 };
 use tokio::sync::{oneshot, watch};
 
-use super::{Client, Error, lock};
+use super::{Client, Error};
 use crate::{
     command::Query,
     commit::{
@@ -218,7 +219,7 @@ impl Client {
         }
 
         // While the id is open, the shards keep the outcome.
-        let mut unknown = lock(&self.shared.unfinished.unknown);
+        let mut unknown = self.shared.unfinished.unknown.lock();
         unknown.insert(open.id(), open);
         if unknown.len() > self.shared.limits.max_unknown
             && let Some((_, oldest)) = unknown.pop_first()

@@ -5,10 +5,11 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use protocol::{ClusterId, DiskId, Gid, Log, Lsn, NodeId, record};
 use serde::{Deserialize, Serialize};
 
@@ -219,7 +220,7 @@ impl ClusterFile {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Contents>> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contents.lock()
     }
 
     /// Applies `change` durably. Holds the lock meanwhile, because several tasks share the file.

@@ -11,10 +11,8 @@ use std::ops::RangeInclusive;
 
 use protocol::{ClusterVersion, DiskId, NodeId};
 
-use crate::disk::read_file;
-use crate::format::{FIRST_SEGMENT, MAX_COUNTER, segment_number};
-use crate::production::cluster_file::CLUSTER_FILE;
-use crate::{Disk, OpenError};
+use crate::OpenError;
+use crate::format::MAX_COUNTER;
 
 /// Name of the identity file.
 pub const IDENTITY_FILE: &str = "identity";
@@ -117,42 +115,5 @@ impl DiskIdentity {
         }
         let version = ClusterVersion((version - VERSION_OFFSET) as u16);
         Ok(Self { disk: DiskId(u64_at(16)), node: NodeId(node), incarnation, version })
-    }
-
-    /// Reads the identity without modifying the disk.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the directory is not fully initialized, the file is corrupt, or any file has an
-    /// unknown version.
-    pub fn peek(disk: &dyn Disk) -> Result<Self, OpenError> {
-        crate::production::versions::check_versions(disk)?;
-
-        let dir = disk.location();
-        let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
-        if !names.iter().any(|name| name == IDENTITY_FILE) {
-            // A new node must not take over files that an earlier node has left. The first segment
-            // alone is what an interrupted `init` leaves. It never holds a record, because each
-            // start continues in a new segment.
-            let is_node_file = |name: &&String| {
-                segment_number(name).is_some_and(|number| number != FIRST_SEGMENT)
-                    || name.starts_with("snap-")
-                    || *name == CLUSTER_FILE
-            };
-            if let Some(name) = names.iter().find(is_node_file) {
-                let reason = format!("it has the file {name} but no identity");
-                return Err(OpenError::PartiallyInitialized { dir, reason });
-            }
-            return Err(OpenError::Empty { dir });
-        }
-        let has_log = names.iter().any(|name| segment_number(name).is_some());
-        if !has_log {
-            let reason = "it has an identity but no log".to_owned();
-            return Err(OpenError::PartiallyInitialized { dir, reason });
-        }
-
-        let bytes =
-            read_file(disk, IDENTITY_FILE).map_err(OpenError::io(&dir, "read the identity"))?;
-        Self::decode(&bytes, dir)
     }
 }

@@ -5,8 +5,10 @@ use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::OpenError;
 use crate::disk::{Disk, DiskFile, DiskUsage, FileUsage, replaced};
@@ -122,7 +124,7 @@ impl RealDisk {
     }
 
     fn opened(&self) -> MutexGuard<'_, BTreeMap<String, Inode>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+        self.opened.lock()
     }
 }
 
@@ -266,7 +268,7 @@ impl Disk for RealDisk {
         check_inode(&self.dir, "the directory", lock.inode)?;
 
         // The log must not wait while another thread removes a large file. It checks again soon.
-        let Ok(opened) = self.opened.try_lock() else { return Ok(()) };
+        let Some(opened) = self.opened.try_lock() else { return Ok(()) };
         for (name, inode) in opened.iter() {
             // Nothing relies on an unfinished file.
             if !name.ends_with(".tmp") {

@@ -14,7 +14,7 @@ use std::{
     collections::BTreeMap,
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread::{self, JoinHandle},
@@ -23,6 +23,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail};
 use history_checker::{Invocation, Operation, ReturnValue};
+use parking_lot::{Mutex, MutexGuard};
 use protocol::Rng;
 use upgrade_client::Change;
 
@@ -118,7 +119,7 @@ struct Shared {
 
 impl Shared {
     fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock()
     }
 
     fn connect(&self, release: Release) -> Result<Client> {
@@ -234,7 +235,7 @@ impl Workload {
     /// Stops the clients, reads the final values, and checks all that the clients have seen.
     pub(crate) fn stop_and_check(&self) -> Result<Report> {
         self.shared.is_stopped.store(true, Relaxed);
-        let threads = mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = mem::take(&mut *self.threads.lock());
         wait_for(|| match threads.iter().find(|thread| !thread.is_finished()) {
             Some(_) => Ok(Poll::Pending("a call of a client has not returned".to_owned())),
             None => Ok(Poll::Ready(())),

@@ -20,7 +20,7 @@ use tokio_util::{
 
 use crate::{
     Connection,
-    budget::{Budget, Charge, Pool},
+    budget::{Charge, MessageBudget, Pool},
     codec::{FrameError, Incoming, Outgoing, PREFIX_LEN, ServerCodec},
     limits::{FLUSH_THRESHOLD, FRAME_TIMEOUT, LARGE_FRAME, READ_BUFFER_SIZE, STALL_TIMEOUT},
 };
@@ -75,7 +75,7 @@ impl Encoder<Response<Outgoing>> for BudgetedCodec {
 pub(super) struct ServerTransport {
     framed: Framed<Connection, BudgetedCodec>,
     /// The budget for the frames of this caller.
-    frames: Budget,
+    frames: MessageBudget,
     frame_pool: PollSemaphore,
     /// The permits for which a large frame waits. Asking for another number would lose its place.
     wanted_permits: Option<u32>,
@@ -84,7 +84,7 @@ pub(super) struct ServerTransport {
     /// Not reset for each frame, because most reads on a busy connection end inside a frame.
     timer: Option<Pin<Box<Sleep>>>,
     /// The budget for replies.
-    replies: Budget,
+    replies: MessageBudget,
     /// The write buffer, if it is larger than [`READ_BUFFER_SIZE`].
     unwritten: Option<Charge>,
     read_stall: Stall,
@@ -139,8 +139,8 @@ impl ServerTransport {
     pub(super) fn new(
         stream: Connection,
         codec: ServerCodec,
-        frames: Budget,
-        replies: Budget,
+        frames: MessageBudget,
+        replies: MessageBudget,
     ) -> Self {
         let codec = BudgetedCodec { codec, reservation: None };
         let frame_pool = PollSemaphore::new(frames.frames());

@@ -3,10 +3,11 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Weak},
     time::{Duration, Instant, SystemTime},
 };
 
+use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
     client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier, verify_server_name},
@@ -22,7 +23,7 @@ use rustls::{
     version::TLS13,
 };
 
-use crate::{Role, mutex::lock};
+use crate::Role;
 
 /// The name of the file with the certificates of the trusted authorities.
 pub const CA_FILE: &str = "ca.crt";
@@ -146,14 +147,14 @@ impl Certificates {
         let files = read(&self.dir, self.role)?;
         if files != self.current().files {
             let configs = Arc::new(Configs::new(&self.dir, self.role, files)?);
-            *lock(&self.current) = configs;
+            *self.current.lock() = configs;
             tracing::info!("now using the renewed certificates in {}", self.dir.display());
         }
         Ok(())
     }
 
     pub(super) fn current(&self) -> Arc<Configs> {
-        Arc::clone(&lock(&self.current))
+        Arc::clone(&self.current.lock())
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 use net::{
     Addr, Connection, ConnectionLimits, Identity, MemoryNetwork, Network, RpcService, RunningNode,
     Server,
-    budget::{Budget, Pool},
+    budget::{MessageBudget, Pool},
     handshake::{self, Hello},
     limits::{MAX_POOL_BYTES, MAX_UNWRITTEN_REPLIES, STALL_TIMEOUT},
 };
@@ -29,7 +29,7 @@ const MOMENT: Duration = Duration::from_millis(10);
 struct Fixture {
     network: MemoryNetwork,
     server: RunningNode,
-    budget: Budget,
+    budget: MessageBudget,
     pool_bytes: Arc<AtomicUsize>,
     handled: Arc<AtomicUsize>,
 }
@@ -41,7 +41,7 @@ impl Fixture {
         let size = Arc::clone(&pool_bytes);
         let count = Arc::clone(&handled);
         let network = MemoryNetwork::new();
-        let budget = Budget::new(move || size.load(Relaxed));
+        let budget = MessageBudget::new(move || size.load(Relaxed));
         let service = RpcService::from_fn(ConnectionLimits::PEER, move |_, bytes: usize| {
             count.fetch_add(1, Relaxed);
             std::future::ready(Ok(bytes::Bytes::from(vec![0; bytes])))
@@ -75,7 +75,7 @@ impl Fixture {
 
 #[test]
 fn only_an_urgent_message_gets_past_a_full_pool() {
-    let budget = Budget::new(|| 100);
+    let budget = MessageBudget::new(|| 100);
     let take = |pool, bytes| budget.try_charge(pool, bytes, || false);
     let take_urgently = |pool, bytes| budget.try_charge(pool, bytes, || true);
 
@@ -91,7 +91,7 @@ fn only_an_urgent_message_gets_past_a_full_pool() {
     assert!(take(Pool::Requests, 60).is_some());
     assert_eq!(budget.refusals(), 2);
 
-    let unlimited = Budget::new(|| usize::MAX);
+    let unlimited = MessageBudget::new(|| usize::MAX);
     let _all = unlimited.try_charge(Pool::Requests, MAX_POOL_BYTES, || false).unwrap();
     assert!(unlimited.try_charge(Pool::Requests, 1, || false).is_none());
 }

@@ -17,7 +17,7 @@ use tokio::sync::{
     oneshot,
 };
 
-use super::{Budget, CLUSTER, StartError, replacement};
+use super::{CLUSTER, QueueBudget, StartError, replacement};
 use crate::{Message, NodeId, RequestError};
 
 /// The service name in the handshake.
@@ -47,7 +47,7 @@ pub(super) struct Outbox {
     /// The addresses that `peers` has.
     addresses: BTreeMap<NodeId, String>,
     /// One budget for each connection, so that a stuck connection affects no other.
-    budgets: BTreeMap<Connection, Budget>,
+    budgets: BTreeMap<Connection, QueueBudget>,
 }
 
 /// Each peer has one connection for urgent messages, and one for the others.
@@ -69,7 +69,7 @@ impl Outbox {
         }
 
         let connection = Connection { peer: message.to(), is_urgent: message.is_urgent() };
-        let budget = self.budgets.entry(connection).or_insert_with(Budget::new);
+        let budget = self.budgets.entry(connection).or_insert_with(QueueBudget::new);
         if let Some(permit) = budget.reserve(size(&message)) {
             _ = self.queue.send((message, permit));
         }
@@ -112,7 +112,7 @@ pub(super) async fn start(
 /// Returns the service that takes the peers' messages. It drops a message that names another sender
 /// than its connection does, or that does not fit the node's queue.
 fn message_service(deliver: Deliver) -> RpcService {
-    let budget = Budget::new();
+    let budget = QueueBudget::new();
     RpcService::from_fn(ConnectionLimits::PEER, move |peer, message: Message| {
         if peer == Some(message.from())
             && let Some(permit) = budget.reserve(size(&message))
@@ -125,7 +125,7 @@ fn message_service(deliver: Deliver) -> RpcService {
 
 /// Returns the service that takes the calls of a replacement. A call that the node drops gets `Busy`.
 fn replacement_service(deliver: Deliver) -> RpcService {
-    let budget = Budget::new();
+    let budget = QueueBudget::new();
     RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request: replacement::Request| {
         let (sender, reply) = oneshot::channel();
         if let Some(permit) = budget.reserve(codec::size(&request) as usize) {

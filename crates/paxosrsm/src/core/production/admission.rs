@@ -35,7 +35,7 @@ pub(super) struct Headroom {
 
 /// The budget of one space.
 #[derive(Debug, Default)]
-struct Budget {
+struct SpaceBudget {
     bytes: WriteBudget,
     /// The bytes that the space had left at the latest measurement, if there was one.
     headroom: Option<u64>,
@@ -43,7 +43,7 @@ struct Budget {
     limiting_node: NodeId,
 }
 
-impl Budget {
+impl SpaceBudget {
     /// Starts an interval. `unapplied_bytes` were admitted earlier, and are in no measurement yet.
     fn refill(&mut self, headroom: Headroom, unapplied_bytes: u64) {
         self.headroom = Some(headroom.bytes);
@@ -90,9 +90,9 @@ struct Admitted {
 /// The budgets of a leader.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    headroom: Budget,
+    headroom: SpaceBudget,
     /// One for each [`Priority`].
-    reserves: [Budget; Priority::ALL.len()],
+    reserves: [SpaceBudget; Priority::ALL.len()],
     in_this_interval: Admitted,
     /// The latest earlier interval in which any command was admitted.
     in_last_interval: Admitted,

@@ -17,7 +17,7 @@ pub(crate) const UNLIMITED: u8 = u8::MAX;
 /// How many more times each fault or timer event may occur. `attempts` and `max_suspected` are
 /// fixed limits instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Budget {
+pub(crate) struct FaultBudget {
     /// The maximum number of attempts per operation.
     pub(crate) attempts: u8,
     /// A ping interval elapses at one process.
@@ -98,7 +98,7 @@ pub(crate) struct ModelCheck {
 pub(crate) type Goal = (&'static str, fn(&ModelState) -> bool);
 
 /// The empty budget, which scenarios extend.
-pub(crate) const NO_FAULTS: Budget = Budget {
+pub(crate) const NO_FAULTS: FaultBudget = FaultBudget {
     attempts: 0,
     ticks: 0,
     suspicions: 0,

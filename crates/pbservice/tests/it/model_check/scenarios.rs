@@ -9,7 +9,7 @@ use protocol::NodeId;
 use super::{
     actors::{Payload, Reductions},
     history::Op::{Append, Get, Open},
-    model::{Budget, Goal, ModelCheck, NO_FAULTS, UNLIMITED},
+    model::{FaultBudget, Goal, ModelCheck, NO_FAULTS, UNLIMITED},
     state::ModelState,
 };
 
@@ -31,7 +31,7 @@ const MAX_WALK_STEPS: usize = 1_000;
 const MAX_DEPTH: usize = 7;
 
 /// All faults that leave every server running and eventually reachable.
-const UNLIMITED_FAULTS: Budget = Budget {
+const UNLIMITED_FAULTS: FaultBudget = FaultBudget {
     attempts: UNLIMITED,
     ticks: UNLIMITED,
     suspicions: UNLIMITED,
@@ -44,7 +44,7 @@ const UNLIMITED_FAULTS: Budget = Budget {
 };
 
 /// Prepares `cluster` as the initial state of a search.
-fn configure(mut cluster: ModelState, reductions: Reductions, budget: Budget) -> ModelState {
+fn configure(mut cluster: ModelState, reductions: Reductions, budget: FaultBudget) -> ModelState {
     cluster.reductions = reductions;
     cluster.budget = budget;
     cluster.canonicalize();
@@ -75,7 +75,7 @@ fn two_forwards() -> ModelState {
 #[test]
 #[ignore = "runs in soak"]
 fn reordered_forwards_stay_linearizable() {
-    let budget = Budget { attempts: 2, ticks: 1, suspicions: 1, ..NO_FAULTS };
+    let budget = FaultBudget { attempts: 2, ticks: 1, suspicions: 1, ..NO_FAULTS };
     let goals: &[Goal] = &[("all clients finish", ModelState::is_done)];
     ModelCheck::new(configure(two_forwards(), KEEP_STALE_FORWARDS, budget.clone()), 1)
         .explore(ANY_DEPTH, goals);
@@ -112,7 +112,7 @@ fn promoted_backup_has_writes_from_before_transfer() {
     let mut cluster = cluster.run_until(|cluster| cluster.clients[0].is_done());
     cluster.start(NodeId(2));
 
-    let budget = Budget {
+    let budget = FaultBudget {
         attempts: 2,
         ticks: 2,
         suspicions: 1,
@@ -139,7 +139,7 @@ fn promoted_backup_has_writes_from_before_transfer() {
 fn one_client_with_one_server_is_linearizable() {
     let program: &[_] = &[Open, Append('a'), Append('b'), Get];
     let cluster = ModelState::new(1, &[program]).run_until(ModelState::is_acknowledged);
-    let budget = Budget { attempts: 3, ticks: UNLIMITED, duplicates: 2, ..NO_FAULTS };
+    let budget = FaultBudget { attempts: 3, ticks: UNLIMITED, duplicates: 2, ..NO_FAULTS };
     let cluster = configure(cluster, Reductions::default(), budget);
     let goals: &[Goal] = &[("the client reads both appends", has_read_ab)];
     ModelCheck::new(cluster, u64::MAX).explore(ANY_DEPTH, goals);
@@ -163,12 +163,17 @@ fn one_client_with_three_servers_is_linearizable() {
         cluster.is_done() && cluster.primary() != Some(NodeId(1))
     });
 
-    let budget =
-        Budget { attempts: 2, ticks: UNLIMITED, failed_forwards: 2, duplicates: 1, ..NO_FAULTS };
+    let budget = FaultBudget {
+        attempts: 2,
+        ticks: UNLIMITED,
+        failed_forwards: 2,
+        duplicates: 1,
+        ..NO_FAULTS
+    };
     let goals: &[Goal] = &[done];
     ModelCheck::new(start(long, budget), 0).explore(ANY_DEPTH, goals);
 
-    let budget = Budget {
+    let budget = FaultBudget {
         attempts: 2,
         ticks: UNLIMITED,
         suspicions: 1,
@@ -179,8 +184,13 @@ fn one_client_with_three_servers_is_linearizable() {
     let goals: &[Goal] = &[done, failed_over];
     ModelCheck::new(start(long, budget), 1).explore(ANY_DEPTH, goals);
 
-    let budget =
-        Budget { attempts: 2, ticks: UNLIMITED, suspicions: 1, backup_timeouts: 1, ..NO_FAULTS };
+    let budget = FaultBudget {
+        attempts: 2,
+        ticks: UNLIMITED,
+        suspicions: 1,
+        backup_timeouts: 1,
+        ..NO_FAULTS
+    };
     let goals: &[Goal] = &[
         done,
         failed_over,
@@ -191,7 +201,7 @@ fn one_client_with_three_servers_is_linearizable() {
     ];
     ModelCheck::new(start(short, budget), 1).explore(ANY_DEPTH, goals);
 
-    let budget = Budget {
+    let budget = FaultBudget {
         attempts: 2,
         ticks: UNLIMITED,
         suspicions: UNLIMITED,
@@ -202,7 +212,7 @@ fn one_client_with_three_servers_is_linearizable() {
     ModelCheck::new(start(short, budget), u64::MAX).explore(MAX_DEPTH, goals);
 }
 
-fn two_clients(budget: Budget) -> ModelCheck {
+fn two_clients(budget: FaultBudget) -> ModelCheck {
     let programs: [&[_]; 2] = [&[Append('a'), Append('b'), Get], &[Append('x'), Append('y'), Get]];
     ModelCheck::new(
         configure(ModelState::new(3, &programs).paired(), Reductions::default(), budget),
@@ -213,7 +223,8 @@ fn two_clients(budget: Budget) -> ModelCheck {
 #[test]
 #[ignore = "runs in soak"]
 fn random_walks_with_two_clients_are_linearizable() {
-    for budget in [UNLIMITED_FAULTS, Budget { restarts: 2, node_id_clashes: 1, ..UNLIMITED_FAULTS }]
+    for budget in
+        [UNLIMITED_FAULTS, FaultBudget { restarts: 2, node_id_clashes: 1, ..UNLIMITED_FAULTS }]
     {
         let done_after_many_views = simulator::seeds(50, |seed| {
             let cluster = two_clients(budget.clone()).random_walk(seed, MAX_WALK_STEPS).cluster;

@@ -19,7 +19,7 @@ use super::{
     actors::{Client, Endpoint, Message, Payload, Process, Reductions},
     canonical::CanonicalState,
     history::{History, Op, OpResult},
-    model::{Budget, UNLIMITED},
+    model::{FaultBudget, UNLIMITED},
 };
 
 /// The number of ping rounds after which all silent servers are suspected.
@@ -56,7 +56,7 @@ pub(crate) struct ModelState {
     pub(crate) isolated: Option<NodeId>,
     pub(crate) reductions: Reductions,
     /// The faults that may still occur.
-    pub(crate) budget: Budget,
+    pub(crate) budget: FaultBudget,
     pub(crate) digest: u64,
 }
 
@@ -82,7 +82,7 @@ impl ModelState {
             has_lost_session: false,
             isolated: None,
             reductions: Reductions::default(),
-            budget: Budget::default(),
+            budget: FaultBudget::default(),
             digest: 0,
         };
 

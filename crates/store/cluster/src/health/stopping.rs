@@ -5,7 +5,7 @@
 
 use protocol::NodeId;
 
-use super::{GroupStatus, MAX_LAG_SLOTS, MemberState, Report};
+use super::{GroupStatus, MemberState, Report, group::MAX_LAG_SLOTS};
 use crate::{
     planner::name_nodes,
     registry::{FIRST_SET, GroupId, Phase, Registry},

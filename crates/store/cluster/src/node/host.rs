@@ -5,11 +5,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
-use net::{Addr, Identity, budget::Budget};
+use net::{Addr, Identity, budget::MessageBudget};
+use parking_lot::{Mutex, MutexGuard};
 use paxosrsm::memory::MemoryLimit;
 use protocol::{ClusterVersion, DiskId, NodeId};
 use tokio::{
@@ -48,7 +49,7 @@ pub(super) struct Host {
     pub(super) connections: Connections,
     /// The budget for the clients of the node itself, the registry and the shardmaster. The keys and the
     /// locks each have their own, so that their clients cannot keep others from finding a group.
-    pub(super) budget: Budget,
+    pub(super) budget: MessageBudget,
     /// The newest registry that this node has seen.
     pub(super) registry: watch::Sender<Registry>,
     /// The time until which a restore may take the data beyond the node's limits.
@@ -105,7 +106,7 @@ impl Host {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the room that this node has for data.

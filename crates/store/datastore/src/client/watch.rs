@@ -1,8 +1,9 @@
 //! Runs a [`WatchProgress`], and sends its queries.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::{FutureExt, future::BoxFuture};
+use parking_lot::Mutex;
 use shardkv::{ShardId, layer::Runner};
 use tokio::sync::oneshot;
 
@@ -217,7 +218,7 @@ pub(super) struct SharedByWatches(Mutex<Weak<shardkv::Client>>);
 impl SharedByWatches {
     /// Returns the client for a new watch, with other connections than those of `original`.
     fn get(&self, original: &shardkv::Client) -> Arc<shardkv::Client> {
-        let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.0.lock();
         // The count includes the new watch, because `upgrade` has added a reference.
         if let Some(shared) = newest.upgrade()
             && Arc::strong_count(&shared) <= WATCHES_PER_CONNECTION

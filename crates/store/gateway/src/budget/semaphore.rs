@@ -3,19 +3,19 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
 
 use super::UserName;
-use crate::mutex::lock;
 
 /// How long a request waits behind others.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
@@ -84,7 +84,7 @@ impl FairSemaphore {
 
     /// Returns the semaphore of `user`, and forgets those that no request holds or waits for.
     fn semaphore_of(&self, user: UserName) -> Arc<Semaphore> {
-        let mut by_user = lock(&self.by_user);
+        let mut by_user = self.by_user.lock();
         by_user.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
         Arc::clone(by_user.entry(user).or_insert_with(|| Arc::new(Semaphore::new(USER_UNITS))))
     }

@@ -6,7 +6,6 @@
 use std::{
     io,
     pin::{Pin, pin},
-    sync::Mutex,
     task::{Context, Poll},
     time::Duration,
 };
@@ -21,6 +20,7 @@ use futures_util::FutureExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use net::Connection;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, ReadBuf},
     sync::Notify,
@@ -33,7 +33,6 @@ use tokio_util::{
 
 use crate::{
     budget::Account,
-    mutex::lock,
     shared::{discard, linger},
 };
 
@@ -121,7 +120,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for SharedReader<'_, R> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut *lock(self.0)).poll_read(cx, buf)
+        Pin::new(&mut *self.0.lock()).poll_read(cx, buf)
     }
 }
 
@@ -151,13 +150,13 @@ impl Timer {
     }
 
     fn restart(&self, phase: Phase) {
-        *lock(&self.0) = Progress { phase, since: Instant::now() };
+        *self.0.lock() = Progress { phase, since: Instant::now() };
     }
 
     /// Notes that bytes have arrived. Only the first bytes of a request restart the timer, so a
     /// client cannot keep the connection by sending its headers slowly.
     fn on_read(&self) {
-        let phase = lock(&self.0).phase;
+        let phase = self.0.lock().phase;
         if phase == Phase::Idle {
             self.restart(Phase::Headers);
         }
@@ -165,7 +164,7 @@ impl Timer {
 
     /// Notes that the client has taken a part of a reply.
     fn on_write(&self) {
-        let phase = lock(&self.0).phase;
+        let phase = self.0.lock().phase;
         if phase != Phase::Responding {
             self.restart(Phase::Idle);
         }
@@ -174,7 +173,7 @@ impl Timer {
     /// Returns once the connection has made no progress for as long as its phase allows.
     async fn expired(&self) {
         loop {
-            let Progress { phase, since } = *lock(&self.0);
+            let Progress { phase, since } = *self.0.lock();
             let now = Instant::now();
             let limit = if phase == Phase::Headers { HEADER_TIMEOUT } else { IDLE_TIMEOUT };
             if since + limit <= now {

@@ -1,14 +1,13 @@
 //! A result that many callers share, so that they cause one computation.
 
-use std::{sync::Mutex, time::Duration};
+use std::time::Duration;
 
 use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
+use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::mutex::lock;
 
 /// The latest result of a computation, of which at most one runs at a time.
 pub(super) struct Cache<T> {
@@ -32,7 +31,7 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
         &self,
         compute: F,
     ) -> Shared<BoxFuture<'static, T>> {
-        let mut latest = lock(&self.latest);
+        let mut latest = self.latest.lock();
         if let Some(Computation { started_at, result }) = &*latest {
             let is_running = result.peek().is_none();
             if is_running || started_at.elapsed() < self.max_age {

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
@@ -15,6 +14,7 @@ use cluster::{
 };
 use futures_util::future::{join, join_all, join3};
 use net::limits::FIRST_CALL_TIMEOUT;
+use parking_lot::Mutex;
 use paxosrsm::{Codec, memory::MemoryUse, message::NodeStatus, wal};
 use protocol::{Histogram, NodeId};
 use shardkv::{GroupStats, Query, QueryResult};
@@ -87,7 +87,7 @@ fn add_round_trips(
     round_trips: &Mutex<BTreeMap<NodeId, Histogram>>,
     measured: BTreeMap<NodeId, Option<Duration>>,
 ) {
-    let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut round_trips = round_trips.lock();
     round_trips.retain(|peer, _| measured.contains_key(peer));
     for (peer, time) in measured {
         let histogram = round_trips.entry(peer).or_default();

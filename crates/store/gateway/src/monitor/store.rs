@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -16,6 +16,7 @@ use cluster::{
 };
 use futures_util::future::BoxFuture;
 use net::{Addr, Network, tls::Certificates};
+use parking_lot::Mutex;
 use protocol::{ClusterId, Histogram, NodeId};
 
 use super::{Monitor, Samples, json, metrics, process};

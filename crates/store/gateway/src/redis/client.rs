@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Instant,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::{
     database::Database,
@@ -19,7 +20,6 @@ use super::{
 };
 use crate::{
     metrics::{Protocol, Refusal},
-    mutex::lock,
     shared::{Endpoints, Shared},
     users::Login,
 };
@@ -123,7 +123,7 @@ impl Client {
             }
             ("script|flush", _) => context.scripts.clear(),
             ("info", sections) => {
-                let clients = lock(&context.clients).len();
+                let clients = context.clients.lock().len();
                 let uptime = context.started_at.elapsed();
                 let port = self.endpoints.local.port();
                 return Ok(introspection::info(sections, port, clients, uptime));
@@ -236,7 +236,7 @@ fn parse_name(name: &Bytes) -> Result<Option<Bytes>, Reply> {
 
 /// Executes `CLIENT LIST [ID id ... | TYPE type]`.
 fn list(args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
-    let clients = lock(&context.clients);
+    let clients = context.clients.lock();
     let mut listed: Vec<_> = clients.values().collect();
     match args {
         [] => {}

@@ -1,15 +1,13 @@
 //! The commands that go through many keys page by page. They are not atomic, and they see only the
 //! keys that the user may touch.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use datastore::{KeyRange, Projection, Scan};
 use hashlink::LruCache;
 use net::random_nonce;
+use parking_lot::Mutex;
 use txn2pc::MAX_PARTICIPANTS;
 
 use super::{
@@ -20,7 +18,6 @@ use super::{
 };
 use crate::{
     budget::Account,
-    mutex::lock,
     users::{Keys, Permissions},
 };
 
@@ -45,14 +42,14 @@ impl Default for Cursors {
 impl Cursors {
     /// Returns the key at which `cursor` continues, if this gateway remembers the cursor.
     fn next_key(&self, cursor: u64) -> Option<Bytes> {
-        lock(&self.0).get(&cursor).cloned()
+        self.0.lock().get(&cursor).cloned()
     }
 
     /// Returns a new cursor that continues at `next_key`. It is never 0, which ends a listing.
     fn add(&self, next_key: &[u8]) -> u64 {
         let cursor = random_nonce() % (CURSOR_END - 1) + 1;
         // A copy, so that the cursor does not keep the whole page in memory.
-        lock(&self.0).insert(cursor, Bytes::copy_from_slice(next_key));
+        self.0.lock().insert(cursor, Bytes::copy_from_slice(next_key));
         cursor
     }
 }

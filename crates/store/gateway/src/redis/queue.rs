@@ -10,12 +10,13 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use datastore::Version;
+use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use txn2pc::{Client, Error, Txn};
 
@@ -28,7 +29,6 @@ use super::{
 };
 use crate::{
     budget::{Account, Busy, KEY_OVERHEAD, MAX_WAIT, Permit, UserName},
-    mutex::lock,
     outages::is_refusal,
 };
 
@@ -104,7 +104,7 @@ impl Ticket {
     /// Takes the job out of its queue. Returns false, and does nothing, if it is part of the running
     /// transaction.
     pub(super) fn withdraw(&self) -> bool {
-        let mut state = lock(&self.queue.state);
+        let mut state = self.queue.state.lock();
         if state.attempt.members.iter().any(|member| Arc::ptr_eq(&member.waiter, &self.waiter)) {
             return false;
         }
@@ -160,9 +160,9 @@ impl Queues {
         });
 
         // All tasks are on one thread, so a queue cannot end between two of these statements.
-        let found = names.iter().find_map(|name| lock(&self.0).get(name).cloned());
+        let found = names.iter().find_map(|name| self.0.lock().get(name).cloned());
         let queue = found.unwrap_or_else(|| self.start_queue(names, client));
-        lock(&queue.state).waiters.push_back(Arc::downgrade(&waiter));
+        queue.state.lock().waiters.push_back(Arc::downgrade(&waiter));
         Ticket { queue, waiter }
     }
 
@@ -170,7 +170,7 @@ impl Queues {
     fn start_queue(self: &Arc<Self>, names: Vec<QueueName>, client: Client) -> Arc<Queue> {
         let state = State { max_blocks: MAX_SHARED_BLOCKS, ..State::default() };
         let queue = Arc::new(Queue { client, state: Mutex::new(state) });
-        lock(&self.0).extend(names.iter().map(|name| (name.clone(), Arc::clone(&queue))));
+        self.0.lock().extend(names.iter().map(|name| (name.clone(), Arc::clone(&queue))));
 
         let queues = Arc::clone(self);
         let running = Arc::clone(&queue);
@@ -179,7 +179,7 @@ impl Queues {
                 running.run_transaction().await;
             }
             for name in &names {
-                lock(&queues.0).remove(name);
+                queues.0.lock().remove(name);
             }
         });
         queue
@@ -223,7 +223,7 @@ struct Attempt {
 impl Queue {
     /// Drops the jobs that are answered or have waited too long, and returns whether any is left.
     fn has_jobs(&self) -> bool {
-        let waiters = &mut lock(&self.state).waiters;
+        let waiters = &mut self.state.lock().waiters;
         waiters.retain(|waiter| {
             let Some(waiter) = waiter.upgrade() else { return false };
             if waiter.since.elapsed() > MAX_WAIT || waiter.deadline.is_near() {
@@ -237,7 +237,7 @@ impl Queue {
 
     /// Returns the least time for retries that a job with a deadline has left.
     fn retry_time(&self) -> Option<Duration> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.waiters.iter().filter_map(|waiter| waiter.upgrade()?.deadline.retry_time()).min()
     }
 
@@ -250,7 +250,7 @@ impl Queue {
         }
         let result = client.run(|txn| self.attempt(txn)).await;
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Attempt { chosen, members, permit, busy } = std::mem::take(&mut state.attempt);
         drop(permit);
         // After an error has made the transactions smaller, they grow again step by step.
@@ -294,14 +294,14 @@ impl Queue {
         };
 
         // The error only ends the transaction. `run_transaction` gives the jobs `busy` in its place.
-        lock(&self.state).attempt.busy = Some(busy);
+        self.state.lock().attempt.busy = Some(busy);
         Err(Error::Contended)
     }
 
     /// Makes the first blocks of the queue, as many as may share a transaction, the members of the
     /// present attempt.
     fn choose_members(&self) -> Vec<Member> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let mut members = Vec::new();
         let mut bytes = 0;
         for waiter in state.waiters.iter().filter_map(Weak::upgrade) {
@@ -336,7 +336,7 @@ impl Queue {
         keys.extend(watched.keys().cloned());
         // A key that an outage has locked for reading can be read only without a lock.
         let can_lock = account.outages().check_writes(&keys).is_ok();
-        let should_lock = can_lock && lock(&self.state).has_written;
+        let should_lock = can_lock && self.state.lock().has_written;
         let mode = if should_lock { ReadMode::Locking } else { ReadMode::Plain };
 
         let key_bytes = keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum();
@@ -383,7 +383,7 @@ impl Queue {
         };
 
         // The blocks that have not run are left to a later transaction.
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.attempt.members.truncate(block_count);
         state.attempt.permit = commit_permit;
         state.has_written = transaction.keyspace.changes().next().is_some();

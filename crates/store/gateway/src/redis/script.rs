@@ -5,12 +5,13 @@
 mod lua;
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use hashlink::LruCache;
+use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::{
@@ -19,10 +20,7 @@ use super::{
     request::{integer_arg, option},
     transaction::Transaction,
 };
-use crate::{
-    budget::{Account, Busy},
-    mutex::lock,
-};
+use crate::budget::{Account, Busy};
 
 /// The maximum length of a script, in bytes.
 const MAX_SCRIPT_BYTES: usize = 64 << 10;
@@ -70,7 +68,7 @@ impl Scripts {
             // Lua's compiler can take a second.
             let text = source.clone();
             Self::on_thread(account, move || lua::compile(&text)).await??;
-            lock(&self.cache).insert(digest.clone(), source.clone());
+            self.cache.lock().insert(digest.clone(), source.clone());
         }
         Ok(digest)
     }
@@ -91,11 +89,11 @@ impl Scripts {
     }
 
     pub(super) fn get(&self, digest: &[u8]) -> Option<Bytes> {
-        lock(&self.cache).by_digest.get(&option(digest)).cloned()
+        self.cache.lock().by_digest.get(&option(digest)).cloned()
     }
 
     pub(super) fn clear(&self) {
-        *lock(&self.cache) = Cache::new();
+        *self.cache.lock() = Cache::new();
     }
 
     /// Parses `EVAL` or a variant. The script acts as the user, and in the database, of `listing`.

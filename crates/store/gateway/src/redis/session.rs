@@ -27,7 +27,6 @@ use super::{
 use crate::{
     budget::{Account, Charge},
     metrics::{Outcome, Protocol},
-    mutex::lock,
     users::{Keys, MAX_FAILED_LOGINS, Permissions, Role},
 };
 
@@ -86,7 +85,7 @@ struct Watch {
 
 impl Session {
     pub(super) fn new(context: Arc<Context>, client: Client, account: Arc<Account>) -> Self {
-        lock(&context.clients).insert(client.id, client.clone());
+        context.clients.lock().insert(client.id, client.clone());
         let early_replies = account.charge(0);
         let executor = Executor::new(Arc::clone(&context), account);
         Self {
@@ -563,13 +562,13 @@ impl Session {
 
     /// Updates what `CLIENT LIST` shows of this connection.
     fn publish(&self) {
-        lock(&self.context.clients).insert(self.client.id, self.client.clone());
+        self.context.clients.lock().insert(self.client.id, self.client.clone());
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        lock(&self.context.clients).remove(&self.client.id);
+        self.context.clients.lock().remove(&self.client.id);
     }
 }
 

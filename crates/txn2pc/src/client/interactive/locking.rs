@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     ShardId,
-    client::{Error, UnusedId, lock},
+    client::{Error, UnusedId},
     command::{Query, QueryResult, TxnStart},
     request::{ShardReply, ShardRequest},
     txn::{ReadResult, TxnId},
@@ -102,14 +102,14 @@ impl Inner {
             let reply = self.lock_keys(id, shards, keys).await?;
             if !matches!(reply, ShardReply::QueryResult(QueryResult::ClockBehind(_))) {
                 // The timestamp is now final. It only gets older, so no later leader may check it.
-                lock(&self.start).should_check = false;
+                self.start.lock().should_check = false;
                 return Ok(reply);
             }
 
             // The leader has locked nothing, and its reply has told the client how slow its clock is.
             // The corrected timestamp is final too.
             let timestamp = self.client.corrected(start).timestamp;
-            *lock(&self.start) = TxnStart { timestamp, should_check: false };
+            *self.start.lock() = TxnStart { timestamp, should_check: false };
         }
         drop(clock_check);
 
@@ -136,7 +136,7 @@ impl Inner {
         Box::pin(async move {
             let keys: Vec<Bytes>;
             let id = {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 if !state.has_waited_with_locks {
                     return Ok(Relocked::Unchanged);
                 }
@@ -154,7 +154,7 @@ impl Inner {
 
             // These requests may have waited too. If `Client::run` begins another attempt with the
             // same locks, that attempt must then repeat this check.
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.has_waited_with_locks = self.client.now().since(sent_at) > LOCK_WAIT_THRESHOLD;
             Ok(state.replace_changed_reads(fresh_reads.into_iter().flatten()))
         })

@@ -16,7 +16,7 @@ use mlua::{
 };
 use tokio::runtime::Handle;
 
-use self::budget::{Budget, CALL_STEPS, MAX_MEMORY_BYTES, Stop};
+use self::budget::{CALL_STEPS, MAX_MEMORY_BYTES, ScriptBudget, Stop};
 use super::Call;
 use crate::{
     redis::{
@@ -42,7 +42,7 @@ struct Interpreter {
     lua: Lua,
     /// The result of `sandbox.lua`.
     sandbox: Function,
-    budget: Rc<Budget>,
+    budget: Rc<ScriptBudget>,
     random: library::Random,
     /// The last script, which the next call will probably run again.
     compiled: Option<Compiled>,
@@ -115,7 +115,7 @@ fn stopped(stop: Stop) -> Result<Reply, txn2pc::Error> {
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
-        let budget = Rc::new(Budget::new());
+        let budget = Rc::new(ScriptBudget::new());
         let random = library::Random::default();
         let host = library::functions(&lua, &budget, &random)?;
         let sandbox =

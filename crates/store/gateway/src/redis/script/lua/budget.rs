@@ -34,13 +34,13 @@ impl Stop {
 }
 
 /// The work that a script has done.
-pub(super) struct Budget {
+pub(super) struct ScriptBudget {
     steps: Cell<usize>,
     pub(super) deadline: Cell<Instant>,
     pub(super) stopped: RefCell<Option<Stop>>,
 }
 
-impl Budget {
+impl ScriptBudget {
     pub(super) fn new() -> Self {
         Self {
             steps: Cell::new(0),

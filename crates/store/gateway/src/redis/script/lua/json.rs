@@ -5,20 +5,20 @@
 use bytes::Bytes;
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
-use super::{budget::Budget, values::MAX_DEPTH};
+use super::{budget::ScriptBudget, values::MAX_DEPTH};
 
 /// The maximum length of a JSON text, in bytes.
 const MAX_TEXT_BYTES: usize = 4 << 20;
 /// The length up to which an array may have more holes than elements.
 const MAX_SPARSE_LENGTH: i64 = 10;
 
-pub(super) fn encode(lua: &Lua, budget: &Budget, value: Value) -> Result<LuaString> {
+pub(super) fn encode(lua: &Lua, budget: &ScriptBudget, value: Value) -> Result<LuaString> {
     let mut encoder = Encoder { lua, budget, text: Vec::new() };
     encoder.value(value, 0)?;
     lua.create_string(encoder.text)
 }
 
-pub(super) fn decode(lua: &Lua, budget: &Budget, text: LuaString) -> Result<Value> {
+pub(super) fn decode(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> Result<Value> {
     let text = &text.as_bytes();
     check_length(text.len())?;
     budget.charge(text.len())?;
@@ -44,7 +44,7 @@ fn cannot_encode(kind: &str, reason: &str) -> Error {
 
 struct Encoder<'a> {
     lua: &'a Lua,
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     text: Vec<u8>,
 }
 
@@ -145,7 +145,7 @@ impl Encoder<'_> {
 
 struct Decoder<'a> {
     lua: &'a Lua,
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     rest: &'a [u8],
     /// The length of the whole text.
     length: usize,

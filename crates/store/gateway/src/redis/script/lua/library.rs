@@ -11,7 +11,7 @@ use mlua::{Error, FromLuaMulti, IntoLuaMulti, Lua, LuaString, MultiValue, Result
 use protocol::Rng;
 
 use super::{
-    budget::{Budget, Stop},
+    budget::{ScriptBudget, Stop},
     json,
     pattern::{Capture, Matcher},
 };
@@ -22,12 +22,12 @@ pub(super) type Random = Rc<RefCell<Option<Rng>>>;
 
 struct Library<'a> {
     lua: &'a Lua,
-    budget: &'a Rc<Budget>,
+    budget: &'a Rc<ScriptBudget>,
     functions: Table,
 }
 
 /// Returns the functions by name.
-pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>, random: &Random) -> Result<Table> {
+pub(super) fn functions(lua: &Lua, budget: &Rc<ScriptBudget>, random: &Random) -> Result<Table> {
     let library = Library { lua, budget, functions: lua.create_table()? };
     library
         .add("out_of_memory", |_, budget, ()| Err::<(), _>(budget.stop(Stop::out_of_memory())))?;
@@ -52,7 +52,7 @@ impl Library<'_> {
     fn add<A: FromLuaMulti, R: IntoLuaMulti>(
         &self,
         name: &str,
-        function: impl Fn(&Lua, &Budget, A) -> Result<R> + 'static,
+        function: impl Fn(&Lua, &ScriptBudget, A) -> Result<R> + 'static,
     ) -> Result<()> {
         let budget = Rc::clone(self.budget);
         let protected = move |lua: &Lua, args: MultiValue| {
@@ -135,7 +135,7 @@ impl Library<'_> {
 /// Implements `string.find`.
 fn find(
     lua: &Lua,
-    budget: &Budget,
+    budget: &ScriptBudget,
     (text, pattern, start, is_plain): (LuaString, LuaString, Option<f64>, bool),
 ) -> Result<MultiValue> {
     let is_special = |byte: &u8| b"^$*+?.([%-".contains(byte);
@@ -157,7 +157,7 @@ fn find(
 /// Returns the first and the last position of a match, and its captures.
 fn search(
     lua: &Lua,
-    budget: &Budget,
+    budget: &ScriptBudget,
     (text, pattern, start): (LuaString, LuaString, Option<f64>),
 ) -> Result<MultiValue> {
     let text = text.as_bytes();

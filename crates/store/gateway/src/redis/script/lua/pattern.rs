@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::budget::Budget;
+use super::budget::ScriptBudget;
 
 /// The most repetitions and parentheses that a match passes. The matcher recurses for each.
 const MAX_DEPTH: usize = 200;
@@ -27,14 +27,14 @@ pub(super) enum Capture<'a> {
 /// One search in a text.
 pub(super) struct Matcher<'a> {
     text: &'a [u8],
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     /// The steps that the budget does not know yet.
     pub(super) uncharged: usize,
     pub(super) captures: Vec<Capture<'a>>,
 }
 
 impl<'a> Matcher<'a> {
-    pub(super) fn new(text: &'a [u8], budget: &'a Budget) -> Self {
+    pub(super) fn new(text: &'a [u8], budget: &'a ScriptBudget) -> Self {
         Self { text, budget, uncharged: 0, captures: Vec::new() }
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mlua::{Lua, LuaString, Result, Table, Value};
 
-use super::budget::{Budget, Stop};
+use super::budget::{ScriptBudget, Stop};
 use crate::redis::{
     reply::{ITEM_OVERHEAD, MAX_REPLY_BYTES, Reply, err},
     request::MAX_REQUEST_BYTES,
@@ -15,7 +15,7 @@ pub(super) const MAX_DEPTH: usize = 128;
 const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// Converts the reply of a command. A status becomes `{ok = ...}`, and an error `{err = ...}`.
-pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> Result<Value> {
+pub(super) fn to_lua(lua: &Lua, budget: &ScriptBudget, reply: Reply) -> Result<Value> {
     let string = |bytes: &[u8]| {
         budget.charge_value(bytes.len())?;
         lua.create_string(bytes)
@@ -42,7 +42,7 @@ pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> Result<Value> 
 }
 
 /// Copies the arguments of a command.
-pub(super) fn to_args(budget: &Budget, list: &Table) -> Result<Vec<Bytes>> {
+pub(super) fn to_args(budget: &ScriptBudget, list: &Table) -> Result<Vec<Bytes>> {
     let mut args = Vec::new();
     let mut bytes = 0;
     for arg in list.sequence_values::<LuaString>() {
@@ -58,13 +58,13 @@ pub(super) fn to_args(budget: &Budget, list: &Table) -> Result<Vec<Bytes>> {
 }
 
 /// Converts the result of a script.
-pub(super) fn to_reply(budget: &Budget, value: &Value) -> Result<Reply> {
+pub(super) fn to_reply(budget: &ScriptBudget, value: &Value) -> Result<Reply> {
     Converter { budget, bytes: 0 }.reply(value, 0)
 }
 
 /// Counts the size of a reply while it grows. A small table can contain another one many times.
 struct Converter<'a> {
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     bytes: usize,
 }
 
