@@ -18,7 +18,6 @@ use paxosrsm::{
     LazySnapshot,
     RequestError::Malformed,
     SnapshotReader, StateMachine,
-    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read_serde},
 };
 use serde::{Deserialize, Serialize};
@@ -28,7 +27,6 @@ use crate::{
     Token,
     message::{LockServiceReply, LogEntry, Query},
     production::grace,
-    table::{ENTRY_BYTES, LOCKER_BYTES},
 };
 pub use leader::LockScheduler;
 
@@ -188,42 +186,6 @@ impl StateMachine for LockStateMachine {
             | Command::Close(_) => command.validate().map_err(|_| Malformed.into()),
             _ => Err(Malformed.into()),
         }
-    }
-
-    fn needed_space(&self, command: &LogEntry) -> Space {
-        match command {
-            LogEntry::Client(Command::Open { .. }) => Space::Headroom,
-            // A retry only asks for the reply to its first attempt.
-            LogEntry::Client(Command::Acquire(acquire))
-                if !self.state.has_seen(acquire.request_id) =>
-            {
-                Space::Headroom
-            }
-            _ => Space::None,
-        }
-    }
-
-    fn growth_bytes(&self, command: &LogEntry) -> usize {
-        match command {
-            LogEntry::Client(Command::Open { .. }) => LOCKER_BYTES,
-            LogEntry::Client(Command::Acquire(acquire)) => acquire.specs.len() * ENTRY_BYTES,
-            _ => 0,
-        }
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        (self.state.memory_bytes() + self.state.refusal_bytes()) as u64
-    }
-
-    /// The locks are no keys, and go when their sessions end.
-    fn overhead(&self) -> Overhead {
-        Overhead { pending_bytes: self.memory_bytes(), ..Overhead::default() }
-    }
-
-    /// The long polls of those who wait for a lock must not keep its holder from releasing it.
-    fn is_urgent(command: &LogEntry) -> bool {
-        use Command::{Cancel, Close, Release};
-        matches!(command, LogEntry::Client(Release(_) | Cancel { .. } | Close { .. }))
     }
 
     fn query(&self, query: Query) -> LockServiceReply {

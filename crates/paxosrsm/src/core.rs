@@ -23,14 +23,14 @@ use paxos::notice::Throttle;
 use protocol::{CallId, Core, DiskHealth, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
-    Members,
+    Members, Metered,
     consensus::{self, Consensus, Level, MAX_COMMAND_BYTES, RequestError, Slot, Stop},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReadIndex, Reply, Request},
-    scheduler::{Action, Pending},
+    scheduler::Action,
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
-use application::Decoded;
+use application::{NotAdmitted, Reception};
 use backlog::{Backlog, Entry};
 use download::Downloader;
 use forwarding::Forwarded;
@@ -38,7 +38,7 @@ use production::{divergence::Comparison, local_reads::LocalReads, space::SpaceSt
 use reads::ReadQueue;
 use snapshots::SnapshotState;
 
-pub(crate) use application::{Application, TypedApplication, decode};
+pub(crate) use application::{Application, Arrival, TypedApplication};
 pub use backlog::Stopwatch;
 pub use production::clock::{GroupClock, MAX_CLOCK_OFFSET};
 
@@ -122,41 +122,40 @@ impl<C: Consensus> Replica<C> {
         mut request: ClientRequest,
         fx: &mut Effects<Self>,
     ) {
-        let decoded = match self.application.decode(caller, &request) {
-            Ok(decoded) => decoded,
-            Err(invalid) => {
-                fx.reply_immediately(responder, invalid);
-                return;
-            }
-        };
-
-        // Any replica can answer three kinds of request without the leader: that of a client with
-        // outdated members, the retry of an applied command, and a query that may be stale. The last
-        // needs a member, because any other node has a state that is not the group's.
         if let (Some(known), Some(members)) = (request.membership.take(), &self.members)
             && members.is_newer_than(known)
         {
             fx.reply_immediately(responder, members.clone());
             return;
         }
-        if let Some(response) = decoded.cached_response {
-            self.reply_cached(responder, response, fx);
-            return;
-        }
-        if decoded.allows_stale_read && self.is_member() {
-            if self.is_overloaded(now) {
-                // This error makes the client try another replica.
-                fx.reply_immediately(responder, RequestError::NotLeader(None));
-            } else {
-                self.on_read_ready(now, responder, request.bytes, fx);
-            }
-            return;
-        }
 
-        if self.is_leader() {
-            self.admit(now, responder, request, decoded, fx);
-        } else {
-            self.forward_or_redirect(responder, request, fx);
+        // Waiting queries do not count against a command, which has its own share of the time.
+        let is_busy =
+            if request.is_command { self.is_behind(now) } else { self.is_overloaded(now) };
+        let is_member = self.is_member();
+        let admission = (self.is_leader() && !is_busy).then_some(&mut self.space.admission);
+        let reception = Reception { caller, is_member, admission };
+
+        // The scheduler releases an admitted request to `propose` or `read`.
+        let Err((responder, reason)) =
+            self.application.receive(responder, &request, reception, &mut self.actions)
+        else {
+            self.run_actions(fx);
+            return;
+        };
+        match reason {
+            NotAdmitted::Invalid(invalid) => fx.reply_immediately(responder, invalid),
+            NotAdmitted::OverBudget(error) => fx.reply_immediately(responder, error),
+            NotAdmitted::Cached(response) => self.reply_cached(responder, response, fx),
+            // This error makes the client try another replica.
+            NotAdmitted::NeedsNoLeader if is_busy => {
+                fx.reply_immediately(responder, RequestError::NotLeader(None))
+            }
+            NotAdmitted::NeedsNoLeader => self.on_read_ready(now, responder, request.bytes, fx),
+            NotAdmitted::NeedsLeader if self.is_leader() => {
+                fx.reply_immediately(responder, RequestError::Busy)
+            }
+            NotAdmitted::NeedsLeader => self.forward_or_redirect(responder, request, fx),
         }
     }
 
@@ -182,33 +181,6 @@ impl<C: Consensus> Replica<C> {
                 fx.reply_immediately(responder, RequestError::NotLeader(hint));
             }
         }
-    }
-
-    /// Passes a request to this leader's scheduler, which releases it to `propose` or `read`.
-    fn admit(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        request: ClientRequest,
-        decoded: Decoded,
-        fx: &mut Effects<Self>,
-    ) {
-        // Waiting queries do not count against a command, which has its own share of the time.
-        let is_busy =
-            if request.is_command { self.is_behind(now) } else { self.is_overloaded(now) };
-        if is_busy {
-            fx.reply_immediately(responder, RequestError::Busy);
-            return;
-        }
-        if request.is_command
-            && let Err(error) = self.check_space(request.bytes.len(), &decoded)
-        {
-            fx.reply_immediately(responder, error);
-            return;
-        }
-
-        self.application.admit(Pending::new(responder, request.bytes), decoded, &mut self.actions);
-        self.run_actions(fx);
     }
 
     fn propose(&mut self, now: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
@@ -357,7 +329,7 @@ impl<C: Consensus> Replica<C> {
 
 impl<C: Consensus> Replica<C> {
     /// Creates a replica. `consensus` must have been recovered with the index `restored.applied`.
-    pub fn new<M: StateMachine>(config: Config, consensus: C, restored: Restored<M>) -> Self {
+    pub fn new<M: Metered>(config: Config, consensus: C, restored: Restored<M>) -> Self {
         Self::with_application(config, consensus, restored.map(TypedApplication::boxed))
     }
 

@@ -13,7 +13,7 @@
 //! 4. [`client`] and [`server`] run the clerk and the replica on a network and a disk.
 //!
 //! `production/` has what only an operator needs: changing the members, recovering a [`survivor`],
-//! handing the leadership over, TLS, and the limits of [`memory`] and disk space. The replica's part
+//! handing the leadership over, TLS, and the limits of [`memory`] and disk space, with [`Metered`]. The replica's part
 //! in these tasks is in `core/production/`. `testing/` has what tests and examples need.
 
 pub mod clerk;
@@ -37,7 +37,7 @@ pub use net::{self, NodeAddrs};
 pub use paxos;
 #[cfg(feature = "tls")]
 pub use production::tls::tls;
-pub use production::{membership::MembershipError, memory, survivor};
+pub use production::{membership::MembershipError, memory, metered::Metered, survivor};
 pub use protocol::SeqNum;
 pub use protocol::{ClusterId, ClusterVersion, NodeId};
 #[doc(inline)]

@@ -6,7 +6,7 @@
 //! | go on with one replica after the majority is lost | `survivor.rs` |
 //! | stop a leader without waiting for an election timeout | `handover.rs` |
 //! | encrypt and authenticate connections | `tls.rs` |
-//! | stay within the memory and the disk | `memory.rs`, `space_monitor.rs`, `budget.rs` |
+//! | stay within the memory and the disk | `metered.rs`, `memory.rs`, `space_monitor.rs`, `budget.rs` |
 //! | turn the formats of a new release on | `version.rs` |
 //! | see what a node does | `meter.rs`, `notice.rs` |
 //!
@@ -18,6 +18,7 @@ pub(crate) mod handover;
 pub(crate) mod membership;
 pub mod memory;
 pub(crate) mod meter;
+pub(crate) mod metered;
 pub(crate) mod notice;
 pub(crate) mod space_monitor;
 pub mod survivor;

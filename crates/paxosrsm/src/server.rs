@@ -28,6 +28,7 @@ pub use wal::OpenError;
 use wal::{NodeStorage, directory::ClusterFile, snapshots::SnapshotStore};
 
 use crate::{
+    Metered, StateMachine,
     consensus::{
         Consensus, Diverged, LeftBehind, Level, Membership, RequestError, Slot, Stop,
         UndecodableCommand,
@@ -42,7 +43,6 @@ use crate::{
         version,
     },
     snapshot::Restored,
-    state_machine::StateMachine,
 };
 pub use builder::Builder;
 use builder::Options;
@@ -178,7 +178,7 @@ pub struct RunningReplica<E: ConsensusEngine> {
 /// # Errors
 ///
 /// As for [`Builder::start`]. No replica is started in that case.
-pub async fn open<E: ConsensusEngine, M: StateMachine>(
+pub async fn open<E: ConsensusEngine, M: Metered>(
     builder: Builder<E>,
     initial: impl Fn(Gid) -> M,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
@@ -570,7 +570,7 @@ fn on_stop(stop: Stop, source: Source, book: &AddressBook, file: &ClusterFile) -
 }
 
 /// Restores the state machine from the newest intact snapshot. Returns `initial` if there is none.
-fn restore<M: StateMachine>(
+fn restore<M: Metered>(
     snapshots: &SnapshotStore,
     group: Gid,
     initial: M,

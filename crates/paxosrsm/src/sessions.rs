@@ -7,6 +7,8 @@
 //! then receives [`Response::Expired`], so its retries are never applied. The table is part of the
 //! snapshot, because all replicas must make the same decisions.
 
+mod production;
+
 use std::{any::type_name, fmt, io};
 
 use bytes::Bytes;
@@ -17,19 +19,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_machine::{
     Codec, CodecError, InvalidRequest, LazySnapshot, Reader, SnapshotReader, StateMachine,
-    checksum, put_bytes, read_serde,
+    put_bytes, read_serde,
 };
 use crate::{
     consensus::RequestError,
-    memory::{Overhead, Space},
     service::{MAX_REQUESTS, Service},
 };
 
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
-
-/// The memory of a session in bytes, without the contents of its response.
-const SESSION_BYTES: usize = 96;
 
 /// The format of the session table in a snapshot.
 const FORMAT_VERSION: u8 = 2;
@@ -136,6 +134,8 @@ pub struct Sessions<S: Service> {
     next_client_id: u64,
     /// The encoded size of all cached responses.
     response_bytes: usize,
+    /// The bytes that the service has freed.
+    freed_bytes: u64,
 }
 
 impl<S: Service> Sessions<S> {
@@ -172,18 +172,6 @@ impl<S: Service> Sessions<S> {
         client
     }
 
-    /// Counts the response that is cached for `client`, in place of its earlier one.
-    fn count_response(&mut self, client: ClientId) {
-        let Some(session) = self.sessions.peek_mut(&client) else { return };
-        let mut encoded = Vec::new();
-        if let Some(response) = &session.response {
-            response.encode(&mut encoded);
-        }
-        self.response_bytes -= session.response_bytes;
-        session.response_bytes = encoded.len();
-        self.response_bytes += session.response_bytes;
-    }
-
     /// Wraps `service` with a table of [`MAX_SESSIONS`] sessions.
     #[must_use]
     pub fn new(service: S) -> Self {
@@ -201,6 +189,7 @@ impl<S: Service> Sessions<S> {
             sessions: LruCache::new(limit.max(1)),
             next_client_id: 1,
             response_bytes: 0,
+            freed_bytes: 0,
         }
     }
 
@@ -241,7 +230,7 @@ impl<S: Service> StateMachine for Sessions<S> {
         ConnectionLimits { max_in_flight: MAX_REQUESTS + 1, ..ConnectionLimits::CLIENT };
 
     fn apply(&mut self, command: Self::Command) -> Self::Response {
-        match command {
+        let response = match command {
             Command::Register { nonce } => {
                 // A full table is about to evict its first session, whose response then counts no more.
                 if self.sessions.len() == self.sessions.capacity()
@@ -257,7 +246,9 @@ impl<S: Service> StateMachine for Sessions<S> {
                 response
             }
             Command::Idempotent(command) => Response::Done(self.service.apply(command)),
-        }
+        };
+        self.freed_bytes += self.service.take_freed_bytes();
+        response
     }
 
     /// Returns the response if `command` is a retry of its session's last command, and else `None`.
@@ -293,38 +284,8 @@ impl<S: Service> StateMachine for Sessions<S> {
         S::allows_stale_read(query)
     }
 
-    fn needed_space(&self, command: &Self::Command) -> Space {
-        match command {
-            Command::Execute { command, .. } | Command::Idempotent(command)
-                if self.service.needs_space(command) =>
-            {
-                Space::Headroom
-            }
-            // A client needs a session in order to delete. Sessions never expire, so they could use up the
-            // reserve for good. Their number has a limit of its own.
-            _ => Space::None,
-        }
-    }
-
     fn query(&self, query: Self::Query) -> Self::QueryResult {
         self.service.query(query)
-    }
-
-    fn checksum(&self) -> Option<u64> {
-        checksum(&self.service)
-    }
-
-    fn take_freed_bytes(&mut self) -> u64 {
-        self.service.take_freed_bytes()
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.service.memory_bytes() + self.overhead().total_bytes()
-    }
-
-    fn overhead(&self) -> Overhead {
-        let sessions = self.sessions.len() * (SESSION_BYTES + size_of::<S::Response>());
-        Overhead { session_bytes: (sessions + self.response_bytes) as u64, ..Overhead::default() }
     }
 
     /// Writes the next client id, the table's capacity, the number of sessions, each session in
@@ -360,7 +321,8 @@ impl<S: Service> StateMachine for Sessions<S> {
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
         let (sessions, next_client_id) = read_table(&read_serde(FORMAT_VERSION, input)?)?;
         let response_bytes = sessions.iter().map(|(_, session)| session.response_bytes).sum();
-        Some(Self { service: S::read_snapshot(input)?, sessions, next_client_id, response_bytes })
+        let service = S::read_snapshot(input)?;
+        Some(Self { service, sessions, next_client_id, response_bytes, freed_bytes: 0 })
     }
 }
 

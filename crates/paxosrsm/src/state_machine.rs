@@ -12,10 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use wal::snapshots::SnapshotReader;
 use wal::snapshots::WritePayload;
 
-use crate::{
-    consensus::RequestError,
-    memory::{Overhead, Space},
-};
+use crate::consensus::RequestError;
 use scheduler::Scheduler;
 
 /// A value with a binary encoding. Every serde type has one: that of bincode.
@@ -39,6 +36,13 @@ pub trait Codec: Sized {
         let mut bytes = Vec::with_capacity(32);
         self.encode(&mut bytes);
         Bytes::from(bytes)
+    }
+
+    /// Returns a copy of this value, which was decoded from `bytes`. A [`Scheduler`] gets the copy of a request
+    /// that the state machine has consumed. The default decodes again; a type that is `Clone` can do better.
+    #[must_use]
+    fn duplicate(&self, bytes: &Bytes) -> Self {
+        Self::decode(bytes).expect("these bytes were decoded before")
     }
 }
 
@@ -101,6 +105,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// trait only to schedule requests or to detect retries in another way. In both cases there are no
 /// sessions, so `apply` itself must recognize a command that a client has repeated.
 ///
+/// A server also needs [`Metered`](crate::Metered), whose methods all have defaults.
+///
 /// A state machine that wraps another one must pass every method on, because a default would hide that
 /// of the inner machine. Mark its `impl` with `#[deny(clippy::missing_trait_methods)]`. That lint does
 /// not check the three constants, which must be passed on too.
@@ -157,72 +163,11 @@ pub trait StateMachine: Sized + Send + 'static {
         false
     }
 
-    /// Returns the space that this command needs. If the group lacks it, the leader refuses the command
-    /// before it is logged. The retry of an applied command must need none, because it would be called not
-    /// applied. Default: none.
-    fn needed_space(&self, _command: &Self::Command) -> Space {
-        Space::None
-    }
-
-    /// Returns an estimate of the memory that this command makes the state keep, beyond the command's own
-    /// size. The leader admits fewer such commands at a time. It is called for every command. Default: 0.
-    fn growth_bytes(&self, _command: &Self::Command) -> usize {
-        0
-    }
-
-    /// Returns whether other requests wait for this command. It is then admitted even if they have used up
-    /// the node's [budget](crate::Builder::budget).
-    #[must_use]
-    fn is_urgent(_command: &Self::Command) -> bool {
-        false
-    }
-
     /// Captures the current state, to be serialized later on another thread.
     ///
     /// The replica waits for this call, so keep large data in a persistent collection, such as
     /// those of `imbl`, whose clones share their contents.
     fn snapshot(&self) -> LazySnapshot;
-
-    /// Returns a hash of the state, if that takes about a millisecond at most. Replicas compare it, to find
-    /// a difference that no response has shown yet.
-    fn checksum(&self) -> Option<u64> {
-        None
-    }
-
-    /// Returns an estimate of the bytes that commands have freed since the last call.
-    ///
-    /// Freed bytes count toward the threshold that triggers a snapshot, so a large deletion
-    /// releases its disk space even if no further commands arrive.
-    fn take_freed_bytes(&mut self) -> u64 {
-        0
-    }
-
-    /// Returns an estimate of the state's memory in bytes, for a [limit](crate::Builder::memory). It is
-    /// called often, and must be fast. Default: 0, so that only the resident memory counts.
-    fn memory_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Returns the parts of [`memory_bytes`](Self::memory_bytes) that are not data. They alone use up the
-    /// [reserve](crate::memory), so they must include all that commands take from it. Default: none.
-    fn overhead(&self) -> Overhead {
-        Overhead::default()
-    }
-
-    /// Returns whether the machine keeps an old version of its state for a while, so that overwrites
-    /// take memory. Writes then stop earlier before the [limit](crate::Builder::memory).
-    fn keeps_old_version(&self) -> bool {
-        false
-    }
-
-    /// Returns a command that shrinks the data which the machine keeps of its own accord, such as a
-    /// cache, if that exceeds `max_bytes`. The leader asks ten times a second, and proposes it.
-    ///
-    /// Clients cannot delete such data, so it must not use up the space.
-    fn shrink_command(&self, max_bytes: u64) -> Option<Self::Command> {
-        let _ = max_bytes;
-        None
-    }
 
     /// Reads what [`snapshot`](Self::snapshot) wrote. Returns `None` if the input is invalid.
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self>;

@@ -2,15 +2,15 @@
 
 use std::fmt::Debug;
 
-use paxosrsm::{ClientId, memory::Overhead};
+use paxosrsm::ClientId;
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
-use crate::session::ClosedRequests;
+use crate::{production::account::Accounted, session::ClosedRequests};
 
 /// State of a higher layer that belongs to a shard and moves with it. `()` has none.
 pub trait Attachment:
-    Clone + Debug + Default + Eq + Serialize + DeserializeOwned + Send + 'static
+    Clone + Debug + Default + Eq + Serialize + DeserializeOwned + Send + Accounted + 'static
 {
     /// A part of the state, which fits into one command.
     type Item: Serialize + DeserializeOwned;
@@ -29,9 +29,6 @@ pub trait Attachment:
 
     /// Discards what only these clients needed. The group refuses them from now on.
     fn expire_clients(&mut self, expired: ExpiredClients);
-
-    /// Returns an estimate of all its memory. It is called often, and must be fast.
-    fn overhead(&self) -> Overhead;
 }
 
 impl Attachment for () {
@@ -50,8 +47,4 @@ impl Attachment for () {
     fn close_requests(&mut self, _: ClientId, _: &ClosedRequests) {}
 
     fn expire_clients(&mut self, _: ExpiredClients) {}
-
-    fn overhead(&self) -> Overhead {
-        Overhead::default()
-    }
 }

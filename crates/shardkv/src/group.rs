@@ -8,7 +8,6 @@
 mod lost;
 mod migration;
 mod queries;
-pub(crate) mod space;
 mod write;
 
 use std::collections::BTreeMap;
@@ -16,14 +15,14 @@ use std::collections::BTreeMap;
 use paxosrsm::ClientId;
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
-use table::History;
 
 use crate::{
     attachment::Attachment,
     command::{LAYER, WrongGroup},
     hash_map::Map,
     limits::Limits,
-    shard::{OpCounter, Shard},
+    production::{account::Account, load::OpCounter},
+    shard::Shard,
     transfer::TransferCursor,
 };
 
@@ -66,16 +65,38 @@ pub struct OwnedShard<A = ()> {
 }
 
 /// A shard that this group no longer serves. It is *frozen* until the new owner has installed it,
-/// and then *dropped* until its memory is freed.
+/// and then *dropped* until it is freed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerShard<A = ()> {
-    /// The new owner. [`Gid::NONE`] if the shard is unassigned or the copy was abandoned.
-    pub to: Gid,
+    /// This field and `is_dropped` are how a snapshot has the [`fate`](Self::fate).
+    to: Gid,
     /// The shard's data when it was frozen.
     pub shard: Shard<A>,
-    /// Whether this copy can be freed. That is so if the new owner has installed the shard, if the copy
-    /// is an abandoned partial one, or if the group has joined afresh.
-    pub is_dropped: bool,
+    is_dropped: bool,
+}
+
+/// What is to become of a [`FormerShard`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// It is kept until this group has installed it.
+    FrozenFor(Gid),
+    /// It is kept until the shard has an owner again.
+    Unassigned,
+    /// It can be freed: the new owner has installed the shard, the copy is an abandoned partial one, or the
+    /// group has joined afresh.
+    Dropped,
+}
+
+impl<A> FormerShard<A> {
+    /// Returns what is to become of the copy.
+    #[must_use]
+    pub fn fate(&self) -> Fate {
+        match self {
+            Self { is_dropped: true, .. } => Fate::Dropped,
+            Self { to: Gid::NONE, .. } => Fate::Unassigned,
+            Self { to, .. } => Fate::FrozenFor(*to),
+        }
+    }
 }
 
 /// A former shard and its key, as [`Group::former`] lists them.
@@ -107,10 +128,7 @@ pub struct Group<A = ()> {
     /// For each shard, the last configuration that reassigned it while this group had its current copy. If
     /// that configuration is 3, a group that waits for the shard under configuration 2 will never get it.
     last_current: Map<ShardId, ConfigNum>,
-    history_growth: usize,
-    /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.
-    #[serde(skip)]
-    pub(crate) freed_bytes: u64,
+    pub(crate) account: Account,
     #[serde(skip)]
     received_shards: OpCounter,
 }
@@ -138,8 +156,7 @@ impl<A: Attachment> Group<A> {
             owned: BTreeMap::new(),
             former: BTreeMap::new(),
             last_current: Map::default(),
-            history_growth: 0,
-            freed_bytes: 0,
+            account: Account::default(),
             received_shards: OpCounter::default(),
         }
     }
@@ -229,30 +246,12 @@ impl<A: Attachment> Group<A> {
         shard: ShardId,
         update: impl FnOnce(&mut Shard<A>) -> T,
     ) -> Result<T, WrongGroup> {
-        let shard = match self.owned.get_mut(&shard) {
-            Some(owned) if owned.phase.is_serving() => &mut owned.shard,
-            _ => return Err(self.hints(shard)),
-        };
-
-        let history_bytes = |shard: &Shard<A>| shard.table.history().map_or(0, History::bytes);
-        let version_before = shard.last_version();
-        let bytes_before = shard.table.bytes();
-        let history_bytes_before = history_bytes(shard);
-
-        let result = update(shard);
-
-        let has_deleted = shard.table.last_deletion() > version_before;
-        if has_deleted {
-            self.freed_bytes += bytes_before.saturating_sub(shard.table.bytes()) as u64;
+        match self.owned.get_mut(&shard) {
+            Some(owned) if owned.phase.is_serving() => {
+                Ok(self.account.track(&mut owned.shard, update))
+            }
+            _ => Err(self.hints(shard)),
         }
-        self.history_growth += history_bytes(shard).saturating_sub(history_bytes_before);
-        Ok(result)
-    }
-
-    /// Returns the bytes that updates have added to the tables' [histories](History) since the last
-    /// call. A layer that starts a history must bound it.
-    pub fn take_history_growth(&mut self) -> usize {
-        std::mem::take(&mut self.history_growth)
     }
 
     /// Returns routing hints if any of `shards` is not served here.

@@ -18,15 +18,16 @@ pub use crate::{
     },
     client::{Environment, ReplicaAddr, Runner},
     command::LAYER,
-    group::{FormerEntry, FormerShard, OwnedShard, Phase, space::fits_in_place},
+    group::{Fate, FormerEntry, FormerShard, OwnedShard, Phase},
     hash_map::Map,
+    production::{account::Accounted, space::fits_in_place},
     session::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions},
     shard::{Shard, TableUpdate},
 };
 
 /// Implements [`Codec`](paxosrsm::Codec) for an enum of a layer's requests or replies.
 ///
-/// The enum needs `#[serde(remote = "Self")]`. Serde then derives functions instead of its traits,
+/// The enum must be `Clone`, and needs `#[serde(remote = "Self")]`. Serde then derives functions instead of its traits,
 /// which would give the enum the default encoding.
 ///
 /// A wrapper also names the variant that holds the lower layer's enum. That variant must be the last,
@@ -53,6 +54,10 @@ macro_rules! impl_layer_codec {
                     return <$lower>::decode(bytes).map(Self::$variant);
                 })?
                 paxosrsm::state_machine::decode(bytes.strip_prefix(&[$layer])?).map(|Own(own)| own)
+            }
+
+            fn duplicate(&self, _: &bytes::Bytes) -> Self {
+                self.clone()
             }
         }
 

@@ -42,6 +42,7 @@
 //! - A migration: `group/migration.rs` has the rules; its `freeze_shard` is where a group stops
 //!   serving a shard. [`transfer`] cuts a shard into chunks, and the [`migrator`] decides when to
 //!   take each step.
+//! - `production/` has what only a real store needs, such as its limit of memory.
 //! - [`layer`] is for code that builds on this crate. Until then, read `Group<A>` as `Group`.
 //!
 //! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use net::{Addr, RunningNode};
 use paxosrsm::{
-    Builder, ConsensusEngine, Members, Service, StateMachine,
+    Builder, ConsensusEngine, Members, Metered, Service, StateMachine,
     message::{ClientRequest, Reply, Request},
     server::{OpenError, ReplicaHandle, RunningReplica, into_result},
 };
@@ -54,7 +54,7 @@ pub async fn open<E: ConsensusEngine>(
 /// # Errors
 ///
 /// As for [`open`].
-pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
+pub async fn open_wrapped<E: ConsensusEngine, M: Metered>(
     builder: Builder<E>,
     master: BTreeMap<NodeId, Addr>,
     new_state: fn(Gid) -> M,

@@ -14,6 +14,7 @@
 //! therefore never stops the other requests of its client.
 
 mod client_map;
+mod production;
 
 use std::fmt;
 
@@ -165,23 +166,6 @@ impl<R> Session<R> {
         &self.responses
     }
 
-    /// Frees the room that a burst of requests has left, which [`heap_bytes`](Self::heap_bytes) omits.
-    fn release_spare_capacity(&mut self) {
-        if self.responses.spilled() && self.responses.len() <= self.responses.capacity() / 4 {
-            self.responses.shrink_to_fit();
-        }
-    }
-
-    /// Returns an estimate of the memory outside the session itself, without what the stored
-    /// responses point to.
-    ///
-    /// It depends only on the contents, so that it is equal on all replicas. A list of responses is
-    /// between a quarter full and full, and counts as half full.
-    fn heap_bytes(&self) -> usize {
-        let slots = if self.responses.len() > 1 { 2 * self.responses.len() } else { 0 };
-        slots * size_of::<(SeqNum, R)>() + size_of_val(&*self.closed.except)
-    }
-
     fn find(&self, seq: SeqNum) -> Result<usize, usize> {
         self.responses.binary_search_by_key(&seq, |(seq, _)| *seq)
     }
@@ -232,13 +216,6 @@ impl<R: Clone> ShardSessions<R> {
         let result = change(session);
         self.heap_bytes += session.heap_bytes();
         result
-    }
-
-    /// Returns an estimate of the memory of all sessions in bytes, without what their stored
-    /// responses point to.
-    #[must_use]
-    pub fn memory_bytes(&self) -> usize {
-        self.clients.memory_bytes() + self.heap_bytes
     }
 
     /// Returns the stored response to a request.

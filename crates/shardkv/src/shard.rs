@@ -3,18 +3,14 @@
 //! All of it migrates together and is independent of the owning group. Each write to the shard gets the
 //! next version, and a key has the version of its last write.
 
-use std::{
-    ops::Bound::{Excluded, Unbounded},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use paxosrsm::memory::Overhead;
 use serde::{Deserialize, Serialize};
-use table::{History, Table, Version, Write};
+use table::{Table, Version, Write};
 
-use crate::{attachment::Attachment, session::ShardSessions};
+use crate::{attachment::Attachment, production::load::OpCounter, session::ShardSessions};
 
 /// One partition of the key space, and the unit of migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,22 +60,6 @@ impl<A: Attachment> Shard<A> {
             TableUpdate::SkipTo(version) => self.table.skip_to(version),
         }
         0
-    }
-
-    /// Returns an estimate of the memory of the whole shard, in bytes.
-    pub(crate) fn memory_bytes(&self) -> u64 {
-        let beside_table = self.sessions.memory_bytes() + self.changes.memory_bytes();
-        (self.table.memory_bytes() + beside_table) as u64 + self.attachment.overhead().total_bytes()
-    }
-
-    /// Returns the parts of that memory that are not keys and values.
-    pub(crate) fn overhead(&self) -> Overhead {
-        let own = Overhead {
-            session_bytes: self.sessions.memory_bytes() as u64,
-            pending_bytes: self.changes.memory_bytes() as u64,
-            cache_bytes: self.table.history().map_or(0, History::memory_bytes) as u64,
-        };
-        own + self.attachment.overhead()
     }
 
     /// Counts an operation toward the load that the group reports to the shardmaster.
@@ -135,7 +115,7 @@ pub(crate) struct ChangeTracker {
     #[serde(deserialize_with = "table::read_collection::<_, (Bytes, Version), _>")]
     deleted: OrdMap<Bytes, Version>,
     /// The memory of the entries of both maps.
-    bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 /// The memory of an entry in a map of the [`ChangeTracker`] in bytes, without its key.
@@ -184,10 +164,6 @@ impl ChangeTracker {
         self.changed.range((Excluded(version), Unbounded))
     }
 
-    fn memory_bytes(&self) -> usize {
-        self.bytes
-    }
-
     /// Notes that `key` has changed at version `new`. `old` is its version before, if it existed.
     fn record(&mut self, key: &[u8], old: Option<Version>, new: Version, is_deleted: bool) {
         let entries_before = self.changed.len() + self.deleted.len();
@@ -208,32 +184,3 @@ impl ChangeTracker {
         self.bytes -= entries_before * entry_bytes;
     }
 }
-
-/// Counts operations since the replica started. It is not replicated state, so all
-/// counters compare equal.
-#[derive(Debug, Default)]
-pub(crate) struct OpCounter(AtomicU64);
-
-impl OpCounter {
-    pub(crate) fn increment(&self) {
-        self.0.fetch_add(1, Relaxed);
-    }
-
-    pub(crate) fn total(&self) -> u64 {
-        self.0.load(Relaxed)
-    }
-}
-
-impl Clone for OpCounter {
-    fn clone(&self) -> Self {
-        Self(AtomicU64::new(self.total()))
-    }
-}
-
-impl PartialEq for OpCounter {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for OpCounter {}

@@ -7,16 +7,14 @@ use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
-    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read_serde},
 };
 
 use crate::{
     attachment::Attachment,
     command::{Command, MigratorCommand, Query, QueryResult, Response},
-    group::{Group, space},
+    group::Group,
     limits::MAX_CALLS_PER_CONNECTION,
-    shard::Shard,
 };
 
 /// The format version, stored in the first byte of a snapshot.
@@ -99,28 +97,8 @@ impl<A: Attachment> StateMachine for Group<A> {
         }
     }
 
-    fn needed_space(&self, command: &Command) -> Space {
-        self.space_for(command)
-    }
-
-    fn growth_bytes(&self, command: &Command) -> usize {
-        space::growth_bytes(command)
-    }
-
     fn allows_stale_read(query: &Query) -> bool {
         matches!(query, Query::LocalMap | Query::LocalStats)
-    }
-
-    fn take_freed_bytes(&mut self) -> u64 {
-        std::mem::take(&mut self.freed_bytes)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.stored_shards().map(Shard::memory_bytes).sum()
-    }
-
-    fn overhead(&self) -> Overhead {
-        self.stored_shards().map(Shard::overhead).sum()
     }
 
     fn snapshot(&self) -> LazySnapshot {

@@ -48,5 +48,5 @@ pub use coordinator::Coordinator;
 pub use driver::{Call, ClientExpired, RequestResult};
 pub use recovery::{OnMissingVote, Resolver};
 pub use recovery_manager::RecoveryManager;
-pub use statuses::{DecisionKind, StoredStatus, StoredStatuses};
+pub use statuses::{DecisionKind, Ending, StoredStatus, StoredStatuses};
 pub use votes::Vote;

@@ -49,16 +49,16 @@
 //! 3. `client/` builds consistent reads and interactive transactions on it.
 //!
 //! `txn.rs` says what a transaction is, and `command.rs` lists the messages. A first reading can
-//! skip `waiting/production/`, `space.rs` and `limits.rs`, which only a real store needs.
+//! skip `waiting/production/`, `production/` and `limits.rs`, which only a real store needs.
 //! The chapter *txn2pc* of Synod's book explains the design.
 
 mod client;
 mod command;
 pub mod commit;
 mod limits;
+mod production;
 mod request;
 pub mod server;
-mod space;
 mod state_machine;
 mod txn;
 mod waiting;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::BoxFuture;
 use net::Addr;
-use paxosrsm::{Builder, Codec, ConsensusEngine, StateMachine, server::OpenError};
+use paxosrsm::{Builder, Codec, ConsensusEngine, Metered, StateMachine, server::OpenError};
 use protocol::NodeId;
 use shardkv::{
     Gid,
@@ -36,7 +36,7 @@ pub async fn open<E: ConsensusEngine>(
 /// # Errors
 ///
 /// As for [`open`].
-pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
+pub async fn open_wrapped<E: ConsensusEngine, M: Metered>(
     builder: Builder<E>,
     master: BTreeMap<NodeId, Addr>,
     new_state: fn(Gid) -> M,

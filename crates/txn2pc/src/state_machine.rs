@@ -12,13 +12,9 @@ use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
-    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read_serde},
 };
-use shardkv::{
-    Gid, Group, ShardId, WriteRequest,
-    layer::{Shard, TableUpdate},
-};
+use shardkv::{Gid, Group, ShardId, WriteRequest, layer::TableUpdate};
 use table::Write;
 
 use crate::{
@@ -164,50 +160,6 @@ impl StateMachine for Participant {
         }
     }
 
-    fn needed_space(&self, command: &Command) -> Space {
-        self.space_for(command)
-    }
-
-    fn growth_bytes(&self, command: &Command) -> usize {
-        self.growth_of(command)
-    }
-
-    fn is_urgent(command: &Command) -> bool {
-        match command {
-            // These two release the locks for which other requests wait.
-            Command::Decide { .. } | Command::ForceVote { .. } => true,
-            Command::Shardkv(command) => Group::<ShardTxns>::is_urgent(command),
-            _ => false,
-        }
-    }
-
-    fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        if self.has_more_results_than(max_bytes) {
-            return Some(Command::Shrink(max_bytes));
-        }
-        self.group.shrink_command(max_bytes).map(Command::Shardkv)
-    }
-
-    fn checksum(&self) -> Option<u64> {
-        self.group.checksum()
-    }
-
-    fn keeps_old_version(&self) -> bool {
-        self.group.keeps_old_version()
-    }
-
-    fn take_freed_bytes(&mut self) -> u64 {
-        std::mem::take(&mut self.freed_bytes) + self.group.take_freed_bytes()
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.group.memory_bytes()
-    }
-
-    fn overhead(&self) -> Overhead {
-        self.group.overhead()
-    }
-
     fn snapshot(&self) -> LazySnapshot {
         LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
     }
@@ -231,7 +183,6 @@ impl Participant {
             group: Group::below(top_layer, gid),
             max_result_bytes: Limits::DEFAULT.max_result_bytes,
             result_growth: 0,
-            freed_bytes: 0,
         }
     }
 
@@ -262,36 +213,11 @@ impl Participant {
     /// Updates the table of a shard, if it is served here.
     pub fn update_table(&mut self, shard: ShardId, update: TableUpdate) {
         let freed = self.group.update_if_serving(shard, |shard| shard.update_table(update));
-        self.freed_bytes += freed.unwrap_or(0) as u64;
-    }
-
-    /// See [`Group::take_history_growth`].
-    pub fn take_history_growth(&mut self) -> usize {
-        self.group.take_history_growth()
+        self.group.count_freed(freed.unwrap_or(0));
     }
 
     /// See [`Group::skip_versions`].
     pub fn skip_versions(&mut self) {
         self.group.skip_versions();
-    }
-
-    /// Returns the `size` to which each served shard must be cut, if all together exceed `max_bytes`.
-    ///
-    /// Small shards keep what they have, and the others share the rest equally. With the sizes 10, 50
-    /// and 90 and a limit of 70, the result is 30.
-    pub fn cap(&self, size: fn(&Shard<ShardTxns>) -> usize, max_bytes: u64) -> Option<usize> {
-        let mut sizes: Vec<_> =
-            self.group.served_shards().map(|(_, shard)| size(shard) as u64).collect();
-        sizes.sort_unstable();
-
-        let mut rest = max_bytes;
-        for (index, bytes) in sizes.iter().enumerate() {
-            let share = rest / (sizes.len() - index) as u64;
-            if *bytes > share {
-                return Some(share as usize);
-            }
-            rest -= bytes;
-        }
-        None
     }
 }

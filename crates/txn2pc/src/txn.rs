@@ -7,10 +7,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvpaxos::MAX_COMMAND;
 use lockmgr::Token;
-use paxosrsm::memory::{Priority, Space};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
-use shardkv::layer::fits_in_place;
 use table::{Entry, Expiry, MAX_KEY, MAX_VALUE, Table, Timestamp, Version, Write, append};
 
 /// The maximum number of compares and operations in one transaction, and of keys in one read: as many
@@ -75,39 +73,6 @@ impl Op {
             Self::Get => true,
             Self::Put(_) | Self::Append(_) | Self::Delete => false,
             Self::Add { .. } | Self::Token(_) | Self::Expire(_) => false,
-        }
-    }
-
-    /// Returns the space that the operation on `key` needs, given what `table` stores.
-    pub(crate) fn needed_space(&self, table: &Table, key: &[u8]) -> Space {
-        let overwrite_with = |len| {
-            if fits_in_place(table, key, len) {
-                Space::Reserve(Priority::Overwrite)
-            } else {
-                Space::Headroom
-            }
-        };
-
-        match self {
-            Self::Get => Space::Reserve(Priority::Read),
-            // These free nothing, so their statuses must leave room for the deletes that do.
-            Self::Delete | Self::Expire(_) if table.get(key).is_none() => {
-                Space::Reserve(Priority::Read)
-            }
-            Self::Put(value) => overwrite_with(value.len()),
-            Self::Append(_) => Space::Headroom,
-            Self::Delete | Self::Expire(Expiry::Never) => Space::Reserve(Priority::Delete),
-            Self::Add { delta, .. } => {
-                let number = parse_number(table.get(key).map(|entry| entry.value).as_ref());
-                let sum = number.unwrap_or_default().saturating_add(*delta);
-                overwrite_with(sum.to_string().len())
-            }
-            Self::Token(Token(token)) => overwrite_with(token.to_string().len()),
-            // A first deadline takes as much memory as a small key.
-            Self::Expire(_) if table.get(key).is_some_and(|entry| entry.deadline.is_none()) => {
-                Space::Headroom
-            }
-            Self::Expire(_) => Space::Reserve(Priority::Delete),
         }
     }
 
@@ -569,7 +534,7 @@ impl PlanBuilder {
 
 /// Parses a signed decimal integer. A missing value counts as 0. `007` and `+7` are text: a sum
 /// would not keep their form.
-fn parse_number(value: Option<&Bytes>) -> Option<i64> {
+pub(crate) fn parse_number(value: Option<&Bytes>) -> Option<i64> {
     let Some(value) = value else { return Some(0) };
     let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
     if number.to_string() == *value { Some(number) } else { None }

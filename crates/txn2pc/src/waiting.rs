@@ -53,7 +53,7 @@ use crate::{
     },
     txn::{AbortReason, TxnId},
 };
-use blocked_reads::BlockedReads;
+use blocked_reads::{BlockedReads, ReadKind};
 use lock_queue::{Kind, LockQueue, Waiter};
 use production::{
     decisions::Decisions,
@@ -118,11 +118,15 @@ impl Scheduler<Participant> for TxnScheduler {
 
         match event {
             Event::Command(request, command) => self.on_command(cx, request, command),
-            Event::Applied(request, response) => self.on_applied(cx, request, response),
+            Event::Applied(request, command, response) => {
+                self.on_applied(cx, request, command, response)
+            }
             Event::Query(request, Query::ReadForUpdate { id, start, keys }) => {
                 self.on_locking_read(cx, request, id, start, &keys);
             }
-            Event::Evaluated(request, result) => self.on_evaluated(cx, request, result),
+            Event::Evaluated(request, query, result) => {
+                self.on_evaluated(cx, request, query, result)
+            }
             event => self.pass_down(cx, event),
         }
 
@@ -292,41 +296,44 @@ impl TxnScheduler {
     }
 
     /// Brings the copy of the locks up to date with an applied command, and passes its response on.
-    fn on_applied(&mut self, cx: &mut Context<'_>, request: Pending, response: Response) {
-        match &response {
-            Response::Votes(votes) => self.on_votes(cx, &request, votes),
-            Response::TxnStatus(_) => {
-                // The state machine has consumed the command, and the response names no transaction.
-                if let Some(Command::Decide { decisions, .. }) = Command::decode(&request.bytes) {
-                    for decision in &decisions {
-                        self.on_decision_applied(cx, decision.id);
-                    }
+    fn on_applied(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: Pending,
+        command: Command,
+        response: Response,
+    ) {
+        match (&command, &response) {
+            (Command::Prepare { id, .. }, Response::Votes(votes)) => self.on_votes(cx, *id, votes),
+            (Command::Decide { decisions, .. }, Response::TxnStatus(_)) => {
+                for decision in decisions {
+                    self.on_decision_applied(cx, decision.id);
                 }
             }
             // This is rare: the queue did not know of a lock. It learns of the lock now. The command has had
             // no effect, so it counts as skipped: its client gets `Busy`, and the retry waits in the queue.
-            Response::Blocked(blocker) => {
+            (_, Response::Blocked(blocker)) => {
                 self.wake_locking_reads(cx, &request);
                 self.on_blocked_by(cx, *blocker);
                 self.pass_down(cx, Event::Skipped(request));
                 return;
             }
             // The command may have taken a shard away. Its readers will commit at the new owner.
-            Response::Shardkv(shardkv::Response::Ok) => {
+            (_, Response::Shardkv(shardkv::Response::Ok)) => {
                 self.queue.release_readers_of_moved_keys(cx);
             }
             // The command may be a write for which a locking read is waiting.
             _ => self.wake_locking_reads(cx, &request),
         }
 
-        self.pass_down(cx, Event::Applied(request, response));
+        self.pass_down(cx, Event::Applied(request, command, response));
     }
 
     /// Releases the locks of a prepare for which no shard of this group has voted yes.
-    fn on_votes(&mut self, cx: &mut Context<'_>, prepare: &Pending, votes: &[(ShardId, Vote)]) {
+    fn on_votes(&mut self, cx: &mut Context<'_>, id: TxnId, votes: &[(ShardId, Vote)]) {
         // Without a yes vote, the state machine has taken no lock.
         let is_prepared = votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_)));
-        if !is_prepared && let Some(Command::Prepare { id, .. }) = Command::decode(&prepare.bytes) {
+        if !is_prepared {
             self.release(cx, id);
         }
 
@@ -352,13 +359,19 @@ impl TxnScheduler {
     }
 
     /// Holds a read that has found a key locked, and passes any other result on.
-    fn on_evaluated(&mut self, cx: &mut Context<'_>, request: Pending, mut result: QueryResult) {
+    fn on_evaluated(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: Pending,
+        query: Query,
+        mut result: QueryResult,
+    ) {
         match result {
             QueryResult::Blocked(blocker) => {
                 // A locking read need not wait if the blocker's new value is known already.
-                let Some(value) = self.committed_value(cx, &request, blocker) else {
+                let Some(value) = self.committed_value(cx, &query, blocker) else {
                     self.on_blocked_by(cx, blocker);
-                    self.hold_read(cx, request, blocker);
+                    self.hold_read(cx, request, ReadKind::of(&query), blocker);
                     return;
                 };
                 result = value;
@@ -374,14 +387,20 @@ impl TxnScheduler {
             _ => self.complete_report(cx, &mut result),
         }
 
-        self.pass_down(cx, Event::Evaluated(request, result));
+        self.pass_down(cx, Event::Evaluated(request, query, result));
     }
 
     /// Holds a read until the decision or the write of `blocker` is applied.
-    fn hold_read(&mut self, cx: &mut Context<'_>, request: Pending, blocker: TxnId) {
+    fn hold_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: Pending,
+        kind: ReadKind,
+        blocker: TxnId,
+    ) {
         // The blocker's decision may be among the delayed ones.
         self.decisions.end_delay();
-        self.reads.hold(cx, request, blocker);
+        self.reads.hold(cx, request, kind, blocker);
     }
 
     /// Fires the timers of all parts.

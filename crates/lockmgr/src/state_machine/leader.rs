@@ -99,14 +99,14 @@ impl Scheduler<LockStateMachine> for LockScheduler {
                 out.push(Action::Reply(request, reply.to_bytes()));
                 return;
             }
-            Event::Applied(_, ref response) => self.on_applied(machine, response, out),
+            Event::Applied(_, _, ref response) => self.on_applied(machine, response, out),
             // Restart the lease as soon as the renewal arrives, and again in `on_evaluated`. Otherwise
             // the lease could expire while a slow disk or peer delays the read.
             Event::Query(_, Query::Renew(locker)) => {
                 self.renew(machine, locker);
             }
-            Event::Evaluated(request, reply) => {
-                self.on_evaluated(machine, request, &reply, out);
+            Event::Evaluated(request, query, reply) => {
+                self.on_evaluated(machine, request, query, &reply, out);
                 return;
             }
             _ => {}
@@ -206,18 +206,19 @@ impl LockScheduler {
         &mut self,
         machine: &LockStateMachine,
         request: Pending,
+        query: Query,
         reply: &LockServiceReply,
         out: &mut Vec<Action>,
     ) {
-        match (Query::decode(&request.bytes), reply) {
+        match (query, reply) {
             // Rules 2 and 3: an expiry may be on its way into the log. The client retries until it
             // is known whether the session has survived.
-            (Some(Query::Renew(locker)), LockServiceReply::Renewed { .. })
+            (Query::Renew(locker), LockServiceReply::Renewed { .. })
                 if !self.renew(machine, locker) =>
             {
                 out.push(Action::Reject(request));
             }
-            (Some(Query::AwaitOutcome(request_id)), LockServiceReply::Outcome(Reply::Waiting)) => {
+            (Query::AwaitOutcome(request_id), LockServiceReply::Outcome(Reply::Waiting)) => {
                 self.start_poll(request_id, request, out);
             }
             _ => out.push(Action::Reply(request, reply.to_bytes())),

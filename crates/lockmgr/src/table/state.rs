@@ -93,6 +93,17 @@ impl LockerState {
     pub(super) fn is_waiting(&self) -> bool {
         matches!(self.reply, Reply::Waiting)
     }
+
+    fn refusal_bytes(&self) -> usize {
+        let mut bytes = 0;
+        if let Reply::Refused(refusal) = &self.reply {
+            bytes += refusal.heap_bytes();
+        }
+        if let Phase::Aborted(refusal) = &self.phase {
+            bytes += refusal.heap_bytes();
+        }
+        bytes
+    }
 }
 
 /// Holders, queues and tokens. The same commands in the same order produce the same state.
@@ -111,6 +122,9 @@ pub struct TableState {
     /// Derived from `lockers`.
     #[serde(skip)]
     pub(super) locks: LockIndex,
+    /// Derived from `lockers`.
+    #[serde(skip)]
+    refusal_bytes: usize,
     /// The locks that have lost a holder or a waiter during the current command. Requests in their
     /// queues may no longer be blocked.
     #[serde(skip)]
@@ -138,16 +152,7 @@ impl TableState {
     /// Returns the memory of the refusals that the lockers keep for retries, which may name many
     /// locks.
     pub(crate) fn refusal_bytes(&self) -> usize {
-        let mut bytes = 0;
-        for state in self.lockers.values() {
-            if let Reply::Refused(refusal) = &state.reply {
-                bytes += refusal.heap_bytes();
-            }
-            if let Phase::Aborted(refusal) = &state.phase {
-                bytes += refusal.heap_bytes();
-            }
-        }
-        bytes
+        self.refusal_bytes
     }
 
     /// Changes the policy, unless the queues are already ordered by the old one.
@@ -188,6 +193,7 @@ impl TableState {
     /// Rebuilds the index of a deserialized state. Returns `None` if the state is inconsistent.
     pub(crate) fn with_index(mut self) -> Option<Self> {
         for (&locker, state) in &self.lockers {
+            self.refusal_bytes += state.refusal_bytes();
             for (name, hold) in &state.held {
                 self.locks.update(name, |lock| lock.holders.insert(locker, hold.mode));
             }
@@ -282,6 +288,15 @@ impl TableState {
         Arc::make_mut(self.lockers.get_mut(&locker).expect("the caller has looked the locker up"))
     }
 
+    /// Changes a locker in a way that may add or remove a refusal.
+    fn update(&mut self, locker: Locker, change: impl FnOnce(&mut LockerState)) {
+        let state = self.locker_mut(locker);
+        let before = state.refusal_bytes();
+        change(state);
+        let after = state.refusal_bytes();
+        self.refusal_bytes = self.refusal_bytes + after - before;
+    }
+
     fn open(&mut self, options: LockerOptions, nonce: u64) -> Result<Reply, Refusal> {
         loop {
             self.last_session = self.last_session.wrapping_add(1);
@@ -335,7 +350,7 @@ impl TableState {
 
         self.start_request(request_id, events);
         let reply = execute(self, events).unwrap_or_else(Reply::Refused);
-        self.locker_mut(request_id.locker).reply = reply.clone();
+        self.update(request_id.locker, |state| state.reply = reply.clone());
         Ok(reply)
     }
 
@@ -345,10 +360,11 @@ impl TableState {
         self.refuse(request_id.locker, &Refusal::Cancelled, events);
         self.grant_unblocked(events);
 
-        let state = self.locker_mut(request_id.locker);
-        state.seq = request_id.seq;
-        state.reply = Reply::Refused(Refusal::Cancelled);
-        state.claims = Vec::new();
+        self.update(request_id.locker, |state| {
+            state.seq = request_id.seq;
+            state.reply = Reply::Refused(Refusal::Cancelled);
+            state.claims = Vec::new();
+        });
     }
 
     fn release(&mut self, release: &Release) -> Result<Reply, Refusal> {
@@ -425,8 +441,8 @@ impl TableState {
         events.push(LockEvent::LocksLost(locker, Refusal::UnknownLocker(locker)));
         self.refuse(locker, &Refusal::UnknownLocker(locker), events);
 
-        let state = self.locker_mut(locker);
-        state.phase = Phase::Expired;
+        self.update(locker, |state| state.phase = Phase::Expired);
+        let state = &self.lockers[&locker];
         if state.options.lock_delay.is_zero() || state.held.is_empty() {
             self.remove(locker, events);
         }
@@ -435,7 +451,9 @@ impl TableState {
     fn remove(&mut self, locker: Locker, events: &mut Vec<LockEvent>) {
         self.refuse(locker, &Refusal::Cancelled, events);
         self.release_all(locker);
-        self.lockers.remove(&locker);
+        if let Some(state) = self.lockers.remove(&locker) {
+            self.refusal_bytes -= state.refusal_bytes();
+        }
     }
 
     /// Revokes all locks of a locker. A transaction is aborted; a session may acquire again.
@@ -444,15 +462,16 @@ impl TableState {
         self.release_all(locker);
 
         let revoked_up_to = self.last_token.unwrap_or(Token(0));
-        let state = self.locker_mut(locker);
-        state.revoked_up_to = revoked_up_to;
-        state.claims = Vec::new();
-        if let Reply::Granted(_) = state.reply {
-            state.reply = Reply::Refused(refusal.clone());
-        }
-        if state.options.discipline == Discipline::TwoPhase {
-            state.phase = Phase::Aborted(refusal.clone());
-        }
+        self.update(locker, |state| {
+            state.revoked_up_to = revoked_up_to;
+            state.claims = Vec::new();
+            if let Reply::Granted(_) = state.reply {
+                state.reply = Reply::Refused(refusal.clone());
+            }
+            if state.options.discipline == Discipline::TwoPhase {
+                state.phase = Phase::Aborted(refusal.clone());
+            }
+        });
 
         events.push(LockEvent::LocksLost(locker, refusal.clone()));
     }
@@ -464,12 +483,12 @@ impl TableState {
         refusal: &Refusal,
         events: &mut Vec<LockEvent>,
     ) {
-        let state = self.locker_mut(locker);
-        if !state.is_waiting() {
+        if !self.lockers[&locker].is_waiting() {
             return;
         }
 
-        state.reply = Reply::Refused(refusal.clone());
+        self.update(locker, |state| state.reply = Reply::Refused(refusal.clone()));
+        let state = self.locker_mut(locker);
         events.push(LockEvent::Refused(LockRequestId { locker, seq: state.seq }, refusal.clone()));
         for claim in mem::take(&mut state.claims) {
             self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.place));

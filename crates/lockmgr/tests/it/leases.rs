@@ -9,7 +9,7 @@ use lockmgr::{
     limits::MAX_DURATION,
 };
 use paxosrsm::{
-    Codec, StateMachine,
+    Codec, Metered, StateMachine,
     core::{Config, Replica},
     message::{self, Output, Request},
     scheduler::{Action, Event, Now, Pending, Scheduler},
@@ -320,12 +320,17 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
         out.pop()
     };
     let renewal = |machine: &LockStateMachine| {
-        Event::Evaluated(Pending::own(&Query::Renew(SESSION)), machine.query(Query::Renew(SESSION)))
+        let query = Query::Renew(SESSION);
+        Event::Evaluated(Pending::own(&query), query.clone(), machine.query(query))
     };
 
     machine.apply(OPEN);
     step(&machine, Event::StartedLeading);
-    let applied = Event::Applied(Pending::own(&new_epoch), machine.apply(new_epoch.clone()));
+    let applied = Event::Applied(
+        Pending::own(&new_epoch),
+        new_epoch.clone(),
+        machine.apply(new_epoch.clone()),
+    );
     step(&machine, applied);
 
     let Some(Action::Reply(_, reply)) = step(&machine, renewal(&machine)) else {

@@ -15,7 +15,7 @@ use lockmgr::{
         MAX_NAME_LEN, MAX_REPORTED_EDGES,
     },
 };
-use paxosrsm::{Codec, StateMachine};
+use paxosrsm::{Codec, Metered, StateMachine};
 use protocol::Time;
 
 use crate::commands::{acquire, exclusive, release, request_id};
@@ -268,7 +268,7 @@ fn reported_memory_is_within_a_factor_of_two_of_the_heap() {
             restored = paxosrsm::state_machine::restore::<LockStateMachine>(&snapshot);
         });
 
-        let reported = service.memory_bytes();
+        let reported = service.usage().memory_bytes();
         for real in [heap.bytes_current as u64, restart.bytes_current as u64] {
             assert!(
                 real <= 2 * reported && reported <= 2 * real,

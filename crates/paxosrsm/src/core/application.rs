@@ -9,10 +9,11 @@ use bytes::Bytes;
 use net::Caller;
 use protocol::{Responder, Time};
 
+use super::production::admission::Admission;
 use crate::{
-    Codec, LazySnapshot, StateMachine,
+    Codec, LazySnapshot, Metered, StateMachine,
     consensus::RequestError,
-    memory::{Overhead, Space},
+    memory::Usage,
     message::ClientRequest,
     scheduler::{Action, Event, Now, Pending, Scheduler},
     snapshot::{AnyMachine, Decoder, Restored},
@@ -20,62 +21,67 @@ use crate::{
 };
 
 const NO_MACHINE: &str = "the state machine is not used while a snapshot is decoded";
-const SAME_TYPE: &str = "this application has decoded the value";
 
-/// A decoded command or query, and what the state machine has said about it.
-pub(crate) struct Decoded {
-    /// The command or query, whose type only the [`Application`] knows.
-    value: Box<dyn Any>,
-    is_command: bool,
-    pub(super) cached_response: Option<Bytes>,
-    pub(super) allows_stale_read: bool,
+/// A decoded request.
+pub(crate) enum Arrival<M: StateMachine> {
+    Command(M::Command),
+    Query(M::Query),
 }
 
-type Decoding = Result<Decoded, InvalidRequest>;
-
-/// Decodes a request that has just arrived, and validates it if it has a caller.
-pub(crate) fn decode<M: StateMachine>(
-    machine: Option<&M>,
-    caller: Option<Caller>,
-    request: &ClientRequest,
-) -> Decoding {
-    if request.is_command {
+impl<M: StateMachine> Arrival<M> {
+    /// Decodes a request, and validates it if it has a caller.
+    pub(crate) fn decode(
+        caller: Option<Caller>,
+        request: &ClientRequest,
+    ) -> Result<Self, InvalidRequest> {
         // Once committed, a command that cannot be decoded would stop every replica.
-        let command = M::Command::decode(&request.bytes).ok_or(RequestError::Malformed)?;
-        if let Some(caller) = caller {
-            M::validate_command(caller, &command)?;
-        }
+        let arrival = if request.is_command {
+            Self::Command(Codec::decode(&request.bytes).ok_or(RequestError::Malformed)?)
+        } else {
+            Self::Query(Codec::decode(&request.bytes).ok_or(RequestError::Malformed)?)
+        };
 
-        let cached = machine.and_then(|machine| machine.cached_response(&command));
-        Ok(Decoded {
-            value: Box::new(command),
-            is_command: true,
-            cached_response: cached.map(|response| response.to_bytes()),
-            allows_stale_read: false,
-        })
-    } else {
-        let query = M::Query::decode(&request.bytes).ok_or(RequestError::Malformed)?;
-        if let Some(caller) = caller {
-            M::validate_query(caller, &query)?;
+        match (caller, &arrival) {
+            (Some(caller), Self::Command(command)) => M::validate_command(caller, command)?,
+            (Some(caller), Self::Query(query)) => M::validate_query(caller, query)?,
+            (None, _) => {}
         }
-
-        Ok(Decoded {
-            allows_stale_read: M::allows_stale_read(&query),
-            value: Box::new(query),
-            is_command: false,
-            cached_response: None,
-        })
+        Ok(arrival)
     }
 }
 
-/// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
+/// What the replica can do for a request that has just arrived.
+pub(crate) struct Reception<'a> {
+    /// The sender, if the request has yet to be validated.
+    pub(crate) caller: Option<Caller>,
+    /// Any other node has a state that is not the group's, and so must not answer from it.
+    pub(crate) is_member: bool,
+    /// The budgets, if the replica leads and is not busy.
+    pub(crate) admission: Option<&'a mut Admission>,
+}
+
+/// Why a request has not gone to the scheduler.
+pub(crate) enum NotAdmitted {
+    Invalid(InvalidRequest),
+    /// It is the retry of a command that had this response.
+    Cached(Bytes),
+    /// It is a query that may be stale.
+    NeedsNoLeader,
+    NeedsLeader,
+    OverBudget(RequestError),
+}
+
+/// A type-erased [`Metered`] [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
 /// not documented here. A method that takes `out` makes one step of the scheduler.
 pub(crate) trait Application: Send {
-    fn decode(&self, caller: Option<Caller>, request: &ClientRequest) -> Decoding;
-    fn needed_space(&self, command: &Decoded) -> Space;
-    fn growth_bytes(&self, command: &Decoded) -> usize;
-    /// Hands a new command or query to the scheduler.
-    fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>);
+    /// Decodes a request that has just arrived, and hands it to the scheduler if the replica can admit it.
+    fn receive(
+        &mut self,
+        responder: Responder,
+        request: &ClientRequest,
+        reception: Reception<'_>,
+        out: &mut Vec<Action>,
+    ) -> Result<(), (Responder, NotAdmitted)>;
     /// Applies a command and chains its response onto `hash`. Only the proposer has a `responder`.
     /// Returns the encoded response if a subscriber must learn of it.
     fn apply(
@@ -90,10 +96,7 @@ pub(crate) trait Application: Send {
     fn query(&mut self, request: Pending, out: &mut Vec<Action>) -> Result<(), Responder>;
     fn snapshot(&self) -> LazySnapshot;
     fn checksum(&self) -> Option<u64>;
-    fn take_freed_bytes(&mut self) -> u64;
-    fn memory_bytes(&self) -> u64;
-    fn overhead(&self) -> Overhead;
-    fn keeps_old_version(&self) -> bool;
+    fn usage(&self) -> Usage;
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes>;
     fn decoder(&self) -> Decoder;
     /// Returns the state machine, unless it was removed.
@@ -119,7 +122,7 @@ pub(crate) struct TypedApplication<M: StateMachine> {
     response: Vec<u8>,
 }
 
-impl<M: StateMachine> TypedApplication<M> {
+impl<M: Metered> TypedApplication<M> {
     pub(crate) fn boxed(machine: M) -> Box<dyn Application> {
         Box::new(Self {
             machine: Some(machine),
@@ -129,33 +132,64 @@ impl<M: StateMachine> TypedApplication<M> {
         })
     }
 
+    fn state(&self) -> &M {
+        self.machine.as_ref().expect(NO_MACHINE)
+    }
+
+    /// Decodes a request, and charges it to the budgets.
+    fn admit(
+        &self,
+        request: &ClientRequest,
+        reception: Reception<'_>,
+    ) -> Result<Arrival<M>, NotAdmitted> {
+        let arrival =
+            Arrival::<M>::decode(reception.caller, request).map_err(NotAdmitted::Invalid)?;
+        match &arrival {
+            Arrival::Command(command) => {
+                if let Some(response) =
+                    self.machine.as_ref().and_then(|machine| machine.cached_response(command))
+                {
+                    return Err(NotAdmitted::Cached(response.to_bytes()));
+                }
+                let admission = reception.admission.ok_or(NotAdmitted::NeedsLeader)?;
+                let growth = self.state().growth_bytes(command);
+                let needed_space = || self.state().needed_space(command);
+                admission
+                    .admit(request.bytes.len(), growth, needed_space)
+                    .map_err(NotAdmitted::OverBudget)?;
+            }
+            Arrival::Query(query) if reception.is_member && M::allows_stale_read(query) => {
+                return Err(NotAdmitted::NeedsNoLeader);
+            }
+            Arrival::Query(_) if reception.admission.is_none() => {
+                return Err(NotAdmitted::NeedsLeader);
+            }
+            Arrival::Query(_) => {}
+        }
+        Ok(arrival)
+    }
+
     fn step(&mut self, event: Event<M>, out: &mut Vec<Action>) {
         self.scheduler.step(self.now, self.machine.as_ref().expect(NO_MACHINE), event, out);
     }
 }
 
-impl<M: StateMachine> Application for TypedApplication<M> {
-    fn decode(&self, caller: Option<Caller>, request: &ClientRequest) -> Decoding {
-        decode(self.machine.as_ref(), caller, request)
-    }
-
-    fn needed_space(&self, command: &Decoded) -> Space {
-        let machine = self.machine.as_ref().expect(NO_MACHINE);
-        machine.needed_space(command.value.downcast_ref().expect(SAME_TYPE))
-    }
-
-    fn growth_bytes(&self, command: &Decoded) -> usize {
-        let machine = self.machine.as_ref().expect(NO_MACHINE);
-        machine.growth_bytes(command.value.downcast_ref().expect(SAME_TYPE))
-    }
-
-    fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>) {
-        let event = if decoded.is_command {
-            Event::Command(request, *decoded.value.downcast().expect(SAME_TYPE))
-        } else {
-            Event::Query(request, *decoded.value.downcast().expect(SAME_TYPE))
+impl<M: Metered> Application for TypedApplication<M> {
+    fn receive(
+        &mut self,
+        responder: Responder,
+        request: &ClientRequest,
+        reception: Reception<'_>,
+        out: &mut Vec<Action>,
+    ) -> Result<(), (Responder, NotAdmitted)> {
+        let pending = |responder| Pending::new(responder, request.bytes.clone());
+        let event = match self.admit(request, reception) {
+            Ok(Arrival::Command(command)) => Event::Command(pending(responder), command),
+            Ok(Arrival::Query(query)) => Event::Query(pending(responder), query),
+            Err(reason) => return Err((responder, reason)),
         };
         self.step(event, out);
+        Ok(())
     }
 
     fn apply(
@@ -170,6 +204,8 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         let machine = self.machine.as_mut().expect(NO_MACHINE);
         // A retry has a cached response, and subscribers have seen its first attempt.
         let should_report = has_subscriber && machine.cached_response(&decoded).is_none();
+        let is_scheduled = responder.is_some() && !M::Scheduler::ALWAYS_PROCEEDS;
+        let copy = is_scheduled.then(|| decoded.duplicate(command));
         let response = machine.apply(decoded);
 
         self.response.clear();
@@ -177,41 +213,38 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         *hash = fingerprint(*hash, &self.response);
 
         if let Some(responder) = responder {
-            self.step(Event::Applied(Pending::new(responder, command.clone()), response), out);
+            let request = Pending::new(responder, command.clone());
+            match copy {
+                Some(command) => self.step(Event::Applied(request, command, response), out),
+                None => out.push(Action::Reply(request, Bytes::copy_from_slice(&self.response))),
+            }
         }
         Ok(should_report.then(|| Bytes::copy_from_slice(&self.response)))
     }
 
     fn query(&mut self, mut request: Pending, out: &mut Vec<Action>) -> Result<(), Responder> {
         let Some(query) = M::Query::decode(&request.bytes) else { return Err(request.responder) };
-        let result = self.machine.as_ref().expect(NO_MACHINE).query(query);
+        let copy = (!M::Scheduler::ALWAYS_PROCEEDS).then(|| query.duplicate(&request.bytes));
+        let result = self.state().query(query);
+
         request.evaluations += 1;
-        self.step(Event::Evaluated(request, result), out);
+        match copy {
+            Some(query) => self.step(Event::Evaluated(request, query, result), out),
+            None => out.push(Action::Reply(request, result.to_bytes())),
+        }
         Ok(())
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        self.machine.as_ref().expect(NO_MACHINE).snapshot()
+        self.state().snapshot()
     }
 
     fn checksum(&self) -> Option<u64> {
         self.machine.as_ref()?.checksum()
     }
 
-    fn take_freed_bytes(&mut self) -> u64 {
-        self.machine.as_mut().map_or(0, M::take_freed_bytes)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.machine.as_ref().map_or(0, M::memory_bytes)
-    }
-
-    fn overhead(&self) -> Overhead {
-        self.machine.as_ref().map(M::overhead).unwrap_or_default()
-    }
-
-    fn keeps_old_version(&self) -> bool {
-        self.machine.as_ref().is_some_and(M::keeps_old_version)
+    fn usage(&self) -> Usage {
+        self.machine.as_ref().map(M::usage).unwrap_or_default()
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes> {
@@ -231,7 +264,7 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     }
 
     fn set_machine(&mut self, machine: AnyMachine) {
-        self.machine = Some(*machine.downcast().expect(SAME_TYPE));
+        self.machine = Some(*machine.downcast().expect("the decoder is this application's"));
     }
 
     fn wake(&mut self, now: Now, out: &mut Vec<Action>) {

@@ -9,7 +9,7 @@
 //! | agree on the wall-clock time | `clock.rs` |
 //! | read at a follower | `local_reads.rs` |
 
-mod admission;
+pub(super) mod admission;
 pub(super) mod clock;
 pub(super) mod divergence;
 pub(super) mod local_reads;

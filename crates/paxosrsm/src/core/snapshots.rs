@@ -66,7 +66,7 @@ pub(super) struct SnapshotState {
     /// Whether the latest snapshot turned out to be corrupt or unreadable.
     is_damaged: bool,
     /// The size of the latest durable snapshot, minus the bytes that commands have freed since; see
-    /// [`StateMachine::take_freed_bytes`](crate::StateMachine::take_freed_bytes).
+    /// [`Usage::freed_bytes`](crate::memory::Usage::freed_bytes).
     pub(super) size: u64,
     /// The index of the snapshot being written.
     writing: Option<Slot>,
@@ -163,8 +163,7 @@ impl<C: Consensus> Replica<C> {
     /// Accounts for `bytes` of commands that took `time` to apply, and starts a snapshot if the threshold
     /// is reached.
     pub(super) fn maybe_snapshot(&mut self, bytes: u64, time: Duration, fx: &mut Effects<Self>) {
-        let freed = self.application.take_freed_bytes();
-        self.space.on_applied(bytes, freed);
+        let freed = self.space.on_applied(bytes, self.application.usage());
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
         self.snapshots.log_bytes += bytes;
@@ -367,7 +366,7 @@ impl<C: Consensus> Replica<C> {
     /// Stops keeping the log for a peer that has probably died. Called while memory or disk is short:
     /// writes are then refused, so the log would never reach the bound of the hold.
     pub(super) fn release_idle_hold(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let seconds = self.application.memory_bytes() / INSTALLED_BYTES_PER_SECOND;
+        let seconds = self.application.usage().memory_bytes() / INSTALLED_BYTES_PER_SECOND;
         if now.since(self.snapshots.served_at) > MIN_INSTALL_TIME + Duration::from_secs(seconds) {
             self.release_holds(|_, _| true, now, fx);
         }

@@ -6,7 +6,7 @@
 //! response as it does after any lost reply.
 //!
 //! Consensus is not counted, and a node's question about the status is never refused. The reserve is for
-//! [urgent](StateMachine::is_urgent) commands, for a client's question about the status, and for the requests
+//! [urgent](Metered::is_urgent) commands, for a client's question about the status, and for the requests
 //! of other nodes. A forwarded request does not say who has sent it, so it counts as that of a client.
 //!
 //! Refusing a large message is costly, because the node has received or produced all of it. If 200 clients
@@ -24,7 +24,7 @@ use protocol::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    Codec, StateMachine,
+    Codec, Metered,
     client::ATTEMPT_TIMEOUT,
     consensus::RequestError,
     message::{ClientRequest, Reply, Request},
@@ -65,7 +65,7 @@ pub(crate) struct Admitted {
 pub(crate) struct Refused(Duration);
 
 impl ClientBudget {
-    pub(crate) fn new<M: StateMachine>(budget: MessageBudget) -> Arc<Self> {
+    pub(crate) fn new<M: Metered>(budget: MessageBudget) -> Arc<Self> {
         let is_urgent = |request: &ClientRequest| {
             request.is_command
                 && M::Command::decode(&request.bytes).is_some_and(|command| M::is_urgent(&command))

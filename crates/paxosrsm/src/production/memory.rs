@@ -9,7 +9,11 @@
 //! by a *reserve* of an eighth of that limit. The lowest [`Priority`] gets a quarter of the reserve and each
 //! further one a quarter more, so that readers never use up what deletes need.
 
-use std::{iter::Sum, ops::Add, sync::Arc};
+use std::{
+    iter::Sum,
+    ops::{Add, Sub},
+    sync::Arc,
+};
 
 use net::budget::MessageBudget;
 use serde::{Deserialize, Serialize};
@@ -60,7 +64,7 @@ pub struct Overhead {
     pub session_bytes: u64,
     /// The work that has begun, such as a transaction that waits for its decision. It goes when it ends.
     pub pending_bytes: u64,
-    /// What the state machine [discards](crate::StateMachine::shrink_command) when space runs short.
+    /// What the state machine [discards](crate::Metered::shrink_command) when space runs short.
     pub cache_bytes: u64,
 }
 
@@ -84,7 +88,62 @@ impl Add for Overhead {
     }
 }
 
-impl Sum for Overhead {
+impl Sub for Overhead {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            session_bytes: self.session_bytes - other.session_bytes,
+            pending_bytes: self.pending_bytes - other.pending_bytes,
+            cache_bytes: self.cache_bytes - other.cache_bytes,
+        }
+    }
+}
+
+/// The account of a state's memory. The account of a whole is the sum of those of its parts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// An estimate of the memory of the data, which clients can delete.
+    pub data_bytes: u64,
+    /// An estimate of all other memory. It alone uses up the reserve, so it must include all that commands
+    /// take from there.
+    pub overhead: Overhead,
+    /// The bytes that commands have freed since the state was created or read from a snapshot. They bring the
+    /// next snapshot forward, so that a large deletion releases its disk space even if no further commands arrive.
+    pub freed_bytes: u64,
+    /// Whether an old version of the state is kept for a while, so that overwrites take memory. Writes then
+    /// stop earlier before the [limit](crate::Builder::memory).
+    pub keeps_old_version: bool,
+}
+
+impl Usage {
+    /// Returns all memory that counts toward the limit.
+    #[must_use]
+    pub fn memory_bytes(self) -> u64 {
+        self.data_bytes + self.overhead.total_bytes()
+    }
+}
+
+impl From<Overhead> for Usage {
+    fn from(overhead: Overhead) -> Self {
+        Self { overhead, ..Self::default() }
+    }
+}
+
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            data_bytes: self.data_bytes + other.data_bytes,
+            overhead: self.overhead + other.overhead,
+            freed_bytes: self.freed_bytes + other.freed_bytes,
+            keeps_old_version: self.keeps_old_version || other.keeps_old_version,
+        }
+    }
+}
+
+impl Sum for Usage {
     fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
         parts.fold(Self::default(), Add::add)
     }
@@ -151,7 +210,7 @@ pub struct MemoryUse {
     pub resident_bytes: u64,
     /// The [limit](MemoryLimit) of the process.
     pub limit_bytes: u64,
-    /// The [estimates](crate::StateMachine::memory_bytes) of the server's state machines together.
+    /// The [estimates](Usage::memory_bytes) of the server's state machines together.
     pub data_bytes: u64,
     /// The parts of `data_bytes` that clients cannot delete.
     pub overhead: Overhead,

@@ -20,6 +20,24 @@ pub(crate) struct MonitoredReplica<Q, R> {
     pub(crate) quota_bytes: u64,
 }
 
+/// What a node has run out of.
+#[derive(Clone, Copy)]
+enum Limit {
+    Memory,
+    Disk,
+    Quota,
+}
+
+impl Limit {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Disk => "disk",
+            Self::Quota => "quota",
+        }
+    }
+}
+
 /// See [`Builder::overfill_while`](crate::Builder::overfill_while).
 pub(crate) type MayOverfill = Box<dyn Fn() -> bool + Send + Sync>;
 
@@ -48,6 +66,7 @@ pub(crate) async fn run<Q, R>(
         }
         full_intervals = if limit.is_some() { full_intervals.saturating_add(1) } else { 0 };
         if full_intervals == GRACE_INTERVALS {
+            let limit = limit.map(Limit::name);
             tracing::warn!(limit, "this node is out of space: delete data, or add space");
         }
 
@@ -56,13 +75,12 @@ pub(crate) async fn run<Q, R>(
     Ok(())
 }
 
-/// Sends each replica its headroom, and forgets those that have stopped. Returns the name of a limit
-/// that has been reached.
+/// Sends each replica its headroom, and forgets those that have stopped. Returns a limit that has been reached.
 async fn report<Q, R>(
     replicas: &mut Vec<MonitoredReplica<Q, R>>,
     memory: Option<&MemoryLimit>,
     may_overfill: bool,
-) -> Option<&'static str> {
+) -> Option<Limit> {
     let mut sizes = Vec::new();
     let mut data_bytes = 0;
     let mut overhead = Overhead::default();
@@ -81,7 +99,7 @@ async fn report<Q, R>(
         memory.data_limit_bytes = memory.resident_limit_bytes();
     }
     let is_memory_full = memory.is_some_and(|memory| memory.headroom() == 0);
-    let mut limit = is_memory_full.then_some("memory");
+    let mut limit = is_memory_full.then_some(Limit::Memory);
 
     let spaces: Vec<Space> = replicas.iter().map(|replica| replica.wal.space()).collect();
     let all_on_disk = disk_headroom(Space::of_shared_disk(&spaces), total_bytes);
@@ -92,7 +110,7 @@ async fn report<Q, R>(
         let quota_bytes = if may_overfill { u64::MAX } else { replica.quota_bytes };
         let headroom = on_disk.min(quota_bytes.saturating_sub(state_bytes));
         if headroom == 0 {
-            limit = Some(if on_disk == 0 { "disk" } else { "quota" });
+            limit = Some(if on_disk == 0 { Limit::Disk } else { Limit::Quota });
         }
         // The next report forgets a replica that has stopped.
         let _ = replica.handle.request(None, Request::Headroom { disk: headroom, memory }).await;

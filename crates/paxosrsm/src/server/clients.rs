@@ -14,7 +14,7 @@ use protocol::Gid;
 use crate::{
     ConsensusEngine, StateMachine,
     consensus::RequestError,
-    core::decode,
+    core::Arrival,
     message::{ClientRequest, ConnectionStats, NodeStatus, ReplicaStatus, Reply, Request},
     production::{
         budget::{Admitted, ClientBudget, Origin},
@@ -45,7 +45,7 @@ impl ClientInterface {
         Self {
             service: M::SERVICE,
             limits: M::LIMITS,
-            validate: |caller, request| decode::<M>(None, Some(caller), request).map(drop),
+            validate: |caller, request| Arrival::<M>::decode(Some(caller), request).map(drop),
         }
     }
 }

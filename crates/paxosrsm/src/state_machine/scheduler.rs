@@ -69,7 +69,6 @@
 //!   repeats its request, and the scheduler is not told that the first attempt has ended. For a longer
 //!   wait, reply in time and let the client ask again.
 //! - **Lost proposals.** A proposal can fail without an event, so a note about it needs a timeout.
-//!   [`Pending::bytes`] tell which proposal was applied.
 //! - **An old state.** The state lacks the commands that are only proposed, and at a new leader even
 //!   committed ones. Reply only with the result in an `Applied` or `Evaluated` event, or reject the request.
 
@@ -84,6 +83,10 @@ use crate::{Codec, StateMachine};
 ///
 /// The unit type `()` takes the usual action for every event.
 pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
+    /// Whether every event [proceeds](Event::proceed). The replica then replies by itself, and saves the
+    /// [copy](Codec::duplicate) of the request that `Applied` and `Evaluated` carry.
+    const ALWAYS_PROCEEDS: bool = false;
+
     /// Handles one event, and appends what the replica must do to `out`.
     ///
     /// Match the events of interest, and end with [`Event::proceed`]. The scheduler of a state machine that
@@ -96,6 +99,8 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
 }
 
 impl<M: StateMachine> Scheduler<M> for () {
+    const ALWAYS_PROCEEDS: bool = true;
+
     fn step(&mut self, _: Now, _: &M, event: Event<M>, out: &mut Vec<Action>) {
         event.proceed(out);
     }
@@ -149,12 +154,12 @@ pub enum Event<M: StateMachine> {
     /// A valid query has arrived at the leader.
     Query(Pending, M::Query),
     /// A command that this replica has proposed was just applied. The replica may no longer lead.
-    Applied(Pending, M::Response),
+    Applied(Pending, M::Command, M::Response),
     /// A proposed command was committed, but a wrapper of `M` has refused it, so `M` never saw it.
     Skipped(Pending),
     /// A query was evaluated. A [stale read](StateMachine::allows_stale_read) causes only this event, on
     /// any replica.
-    Evaluated(Pending, M::QueryResult),
+    Evaluated(Pending, M::Query, M::QueryResult),
     /// All commands of a log entry are applied. Followers get this event too.
     EntryApplied,
     /// This replica has become the leader.
@@ -195,8 +200,8 @@ impl<M: StateMachine> Event<M> {
         let action = match self {
             Self::Command(request, _) => Action::Propose(request),
             Self::Query(request, _) => Action::Read(request),
-            Self::Applied(request, response) => Action::Reply(request, response.to_bytes()),
-            Self::Evaluated(request, result) => Action::Reply(request, result.to_bytes()),
+            Self::Applied(request, _, response) => Action::Reply(request, response.to_bytes()),
+            Self::Evaluated(request, _, result) => Action::Reply(request, result.to_bytes()),
             Self::Skipped(request) => Action::Reject(request),
             Self::EntryApplied | Self::StartedLeading | Self::StoppedLeading | Self::Wake => return,
         };
@@ -235,17 +240,17 @@ impl<M: StateMachine> Event<M> {
                     return;
                 }
             },
-            Self::Applied(request, response) => match response.try_into() {
-                Ok(response) => Event::Applied(request, response),
-                Err(own) => {
-                    out.push(Action::Reply(request, own.to_bytes()));
+            Self::Applied(request, command, response) => match lower(command, response) {
+                Ok((command, response)) => Event::Applied(request, command, response),
+                Err(reply) => {
+                    out.push(Action::Reply(request, reply));
                     return;
                 }
             },
-            Self::Evaluated(request, result) => match result.try_into() {
-                Ok(result) => Event::Evaluated(request, result),
-                Err(own) => {
-                    out.push(Action::Reply(request, own.to_bytes()));
+            Self::Evaluated(request, query, result) => match lower(query, result) {
+                Ok((query, result)) => Event::Evaluated(request, query, result),
+                Err(reply) => {
+                    out.push(Action::Reply(request, reply));
                     return;
                 }
             },
@@ -256,5 +261,18 @@ impl<M: StateMachine> Event<M> {
             Self::Wake => Event::Wake,
         };
         scheduler.step(now, inner, event, out);
+    }
+}
+
+/// Converts a request and its reply to those of an inner state machine. If either is the wrapper's own,
+/// returns the encoded reply instead.
+fn lower<Request, Reply: Codec, Outer: Codec + TryInto<Reply, Error = Outer>>(
+    request: impl TryInto<Request>,
+    reply: Outer,
+) -> Result<(Request, Reply), Bytes> {
+    match (request.try_into(), reply.try_into()) {
+        (Ok(request), Ok(reply)) => Ok((request, reply)),
+        (Err(_), Ok(reply)) => Err(reply.to_bytes()),
+        (_, Err(own)) => Err(own.to_bytes()),
     }
 }

@@ -266,3 +266,5 @@ impl StateMachine for CommandRecorder {
         read_serde(1, input).map(Self)
     }
 }
+
+impl crate::Metered for CommandRecorder {}

@@ -10,7 +10,7 @@ use net::{
 };
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, LazySnapshot, NodeId, RequestError, Slot, SnapshotReader, StateMachine,
+    Codec, LazySnapshot, Metered, NodeId, RequestError, Slot, SnapshotReader, StateMachine,
     clerk::AttemptResult,
     client::Connections,
     core::{Config, Replica},
@@ -41,6 +41,12 @@ struct Ask {
     padding: Bytes,
 }
 
+impl Metered for Zeros {
+    fn is_urgent(command: &Ask) -> bool {
+        command.is_urgent
+    }
+}
+
 impl StateMachine for Zeros {
     type Command = Ask;
     type Response = Raw;
@@ -58,10 +64,6 @@ impl StateMachine for Zeros {
 
     fn cached_response(&self, command: &Ask) -> Option<Raw> {
         command.is_retry.then(|| self.query(command.clone()))
-    }
-
-    fn is_urgent(command: &Ask) -> bool {
-        command.is_urgent
     }
 
     fn snapshot(&self) -> LazySnapshot {

@@ -36,6 +36,8 @@ pub(crate) struct WordList<const FLAW: u8> {
 /// A source of nondeterminism.
 static GLOBAL_COUNTER: AtomicU64 = AtomicU64::new(0);
 
+impl<const FLAW: u8> paxosrsm::Metered for WordList<FLAW> {}
+
 impl<const FLAW: u8> StateMachine for WordList<FLAW> {
     type Command = Bytes;
     type Response = u64;

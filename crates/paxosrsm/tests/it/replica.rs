@@ -4,7 +4,7 @@ use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Codec, RequestError, SeqNum, Slot, StateMachine,
+    ClientId, Codec, Metered, RequestError, SeqNum, Slot, StateMachine,
     conformance::CommandRecorder,
     consensus::{Consensus, Stop},
     core::{Config, Replica},
@@ -24,7 +24,7 @@ const SNAPSHOT_AT_ONCE: u64 = 1;
 
 type Node = Driver<Replica<SingleNode>>;
 
-fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node {
+fn start<M: Metered>(machine: M, snapshot_bytes: u64) -> Node {
     let single_node = SingleNode::recover(ME, Slot(0), []).expect("an empty log");
     let config = Config { me: ME, snapshot_bytes };
     let replica = Replica::new(config, single_node, Restored::initial(machine));

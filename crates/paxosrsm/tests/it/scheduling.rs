@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, LazySnapshot, Slot, SnapshotReader, StateMachine,
+    Codec, LazySnapshot, Metered, Slot, SnapshotReader, StateMachine,
     core::{Config, Replica},
     message::{Reply, Request},
     scheduler::{Action, Event, Now, Pending, Scheduler},
@@ -25,6 +25,8 @@ enum Release {
 
 /// Counts its commands. A query returns the count, and 1 MiB of padding.
 struct Counter(u64);
+
+impl Metered for Counter {}
 
 impl StateMachine for Counter {
     type Command = ();
@@ -52,16 +54,16 @@ impl StateMachine for Counter {
 
 /// Holds each query that finds the count 0, until a command is applied.
 #[derive(Debug, Default)]
-struct UntilFirstCommand(Vec<Pending>);
+struct UntilFirstCommand(Vec<(Pending, Release)>);
 
 impl Scheduler<Counter> for UntilFirstCommand {
     fn step(&mut self, _: Now, _: &Counter, event: Event<Counter>, out: &mut Vec<Action>) {
         match event {
-            Event::Evaluated(query, (0, _)) => self.0.push(query),
+            Event::Evaluated(query, release, (0, _)) => self.0.push((query, release)),
             Event::Applied(..) => {
-                out.extend(self.0.drain(..).map(|query| match Release::decode(&query.bytes) {
-                    Some(Release::EvaluateNow) => Action::EvaluateNow(query),
-                    _ => Action::Evaluate(query),
+                out.extend(self.0.drain(..).map(|(query, release)| match release {
+                    Release::Evaluate => Action::Evaluate(query),
+                    Release::EvaluateNow => Action::EvaluateNow(query),
                 }));
                 event.proceed(out);
             }

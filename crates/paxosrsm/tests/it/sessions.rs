@@ -6,6 +6,7 @@ use bytes::Bytes;
 use protocol::SeqNum;
 
 use paxosrsm::{
+    Metered,
     conformance::CommandRecorder,
     sessions::{ClientId, Command, Response, Sessions},
     state_machine::{Raw, StateMachine},
@@ -252,7 +253,7 @@ fn cached_responses_count_as_memory_until_they_are_replaced_or_evicted() {
         sessions.apply(command);
         let snapshot = Bytes::from(sessions.snapshot().into_bytes());
         let restored = paxosrsm::state_machine::restore::<Sessions<Padding>>(&snapshot);
-        assert_eq!(sessions.memory_bytes() / 1000, kilobytes);
-        assert_eq!(restored.expect("a snapshot").overhead(), sessions.overhead());
+        assert_eq!(sessions.usage().memory_bytes() / 1000, kilobytes);
+        assert_eq!(restored.expect("a snapshot").usage().overhead, sessions.usage().overhead);
     }
 }

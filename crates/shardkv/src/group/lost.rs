@@ -48,6 +48,7 @@ impl<A: Attachment> Group<A> {
     /// Makes a state that lacks the end of its log fit for use: skips the versions that the
     /// missing writes may have had.
     pub fn skip_versions(&mut self) {
+        self.account.count_again();
         for owned in self.owned.values_mut().filter(|owned| owned.phase.is_serving()) {
             owned.shard.table.skip_to(Version(owned.shard.last_version().0 + SKIPPED_VERSIONS));
             // If the shard is outgoing, its new owner may have copied some of the missing writes.

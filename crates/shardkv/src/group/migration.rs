@@ -14,7 +14,7 @@
 
 use shardmaster::{ConfigNum, ExpiredClients, Gid, ShardAssignment, ShardId, ShardMap};
 
-use super::{FormerShard, Group, OwnedShard, Phase};
+use super::{Fate, FormerShard, Group, OwnedShard, Phase};
 use crate::{
     attachment::Attachment,
     command::{MigratorCommand, Response},
@@ -28,6 +28,7 @@ const KEYS_FREED_PER_STEP: usize = 1000;
 
 impl<A: Attachment> Group<A> {
     pub(crate) fn apply_migrator(&mut self, command: MigratorCommand) -> Response {
+        self.account.count_again();
         match command {
             MigratorCommand::Reconfigure(map) => self.reconfigure(*map),
             MigratorCommand::Freeze { shard, config } => self.freeze_shard(shard, config),
@@ -228,7 +229,7 @@ impl<A: Attachment> Group<A> {
     ///
     /// The command can be repeated or delayed, even until the shard has returned and is served or frozen
     /// here again. Freeing a large shard at once would delay other commands, so the copy is only
-    /// [marked](FormerShard::is_dropped), and `FreeDropped` removes it later.
+    /// [marked](Fate::Dropped), and `FreeDropped` removes it later.
     ///
     /// `Ok` tells the migrator that the copy is marked or gone. A group that has yet to adopt `config` answers
     /// `ConfigNotReached`.
@@ -245,9 +246,9 @@ impl<A: Attachment> Group<A> {
     /// Frees one batch of keys. Freeing a large shard at once would delay other commands.
     fn free_dropped(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if let Some(former) = self.former.get_mut(&(shard, config))
-            && former.is_dropped
+            && former.fate() == Fate::Dropped
         {
-            self.freed_bytes += former.shard.free(KEYS_FREED_PER_STEP);
+            self.account.count_freed(former.shard.free(KEYS_FREED_PER_STEP));
             if former.shard.table.is_empty() {
                 self.former.remove(&(shard, config));
             }
@@ -273,7 +274,7 @@ impl<A: Attachment> Group<A> {
     /// Removes and returns the copy of `shard` that was kept while it had no owner.
     fn take_unassigned(&mut self, shard: ShardId) -> Option<FormerShard<A>> {
         let mut copies = self.former.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
-        let (&key, _) = copies.find(|(_, former)| former.to == Gid::NONE && !former.is_dropped)?;
+        let (&key, _) = copies.find(|(_, former)| former.fate() == Fate::Unassigned)?;
         self.former.remove(&key)
     }
 

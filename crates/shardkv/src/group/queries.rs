@@ -2,7 +2,7 @@
 
 use shardmaster::{ConfigNum, Gid, ShardId};
 
-use super::{FormerEntry, Group, Phase};
+use super::{Fate, FormerEntry, Group, Phase};
 use crate::{
     attachment::Attachment,
     command::{
@@ -38,7 +38,8 @@ impl<A: Attachment> Group<A> {
             return QueryResult::ConfigNotReached;
         }
 
-        let frozen = self.former.get(&(shard, config)).filter(|former| !former.is_dropped);
+        let frozen =
+            self.former.get(&(shard, config)).filter(|former| former.fate() != Fate::Dropped);
         let copy = if let Some(frozen) = frozen {
             &frozen.shard
         } else if let Some(owned) = self.owned.get(&shard)
@@ -66,10 +67,10 @@ impl<A: Attachment> Group<A> {
         let mut frozen = Vec::new();
         let mut dropped = Vec::new();
         for FormerEntry { shard, config, copy } in self.former() {
-            if copy.is_dropped {
-                dropped.push((shard, config));
-            } else if copy.to.is_some() {
-                frozen.push(FrozenCopy { shard, config, to: copy.to });
+            match copy.fate() {
+                Fate::FrozenFor(to) => frozen.push(FrozenCopy { shard, config, to }),
+                Fate::Unassigned => {}
+                Fate::Dropped => dropped.push((shard, config)),
             }
         }
         dropped.truncate(MAX_LISTED);
@@ -129,7 +130,7 @@ impl<A: Attachment> Group<A> {
             serving: count(|phase| matches!(phase, Phase::Serving)),
             outgoing: count(|phase| matches!(phase, Phase::Outgoing { .. })),
             incoming: count(|phase| matches!(phase, Phase::Incoming { .. })),
-            frozen: self.former.values().filter(|copy| !copy.is_dropped).count() as u64,
+            frozen: self.former.values().filter(|copy| copy.fate() != Fate::Dropped).count() as u64,
             received: self.received_shards.total(),
         }
     }

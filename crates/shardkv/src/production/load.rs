@@ -1,6 +1,9 @@
 //! Measures the load on each shard, by which the shardmaster balances the groups.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 use protocol::Time;
 use shardmaster::ShardId;
@@ -54,3 +57,32 @@ impl LoadMeter {
         rates
     }
 }
+
+/// Counts operations since the replica started. It is not replicated state, so all
+/// counters compare equal.
+#[derive(Debug, Default)]
+pub(crate) struct OpCounter(AtomicU64);
+
+impl OpCounter {
+    pub(crate) fn increment(&self) {
+        self.0.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+}
+
+impl Clone for OpCounter {
+    fn clone(&self) -> Self {
+        Self(AtomicU64::new(self.total()))
+    }
+}
+
+impl PartialEq for OpCounter {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for OpCounter {}

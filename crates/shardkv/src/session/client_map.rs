@@ -22,12 +22,8 @@ impl<V> ClientMap<V> {
         self.0.get(&client)
     }
 
-    /// Returns an estimate of the memory of the buckets, without what the values point to.
-    ///
-    /// They count as half full. Their real size doubles at one insertion, and in all shards at about the
-    /// same time, so that a group could pass its whole reserve between two measurements.
-    pub(super) fn memory_bytes(&self) -> usize {
-        2 * self.0.len() * size_of::<(ClientId, V)>()
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
     }
 
     /// Returns the entries of the selected clients, in order.

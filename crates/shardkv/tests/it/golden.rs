@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use layer_simulations::direct::{add_messages, members};
-use paxosrsm::{ClientId, SeqNum, StateMachine, conformance, memory::Space};
+use paxosrsm::{ClientId, Metered, SeqNum, StateMachine, conformance, memory::Space};
 use simulator::Golden;
 use table::{Change, Entry, Timestamp, Write};
 
@@ -271,7 +271,6 @@ fn encodings_match_golden_bytes() {
     for (name, group) in
         ["old owner", "new owner"].into_iter().zip(mid_migration().groups.values_mut())
     {
-        group.take_freed_bytes();
         let snapshot = group.snapshot().into_bytes();
         assert_eq!(
             paxosrsm::state_machine::restore(&Bytes::from(snapshot.clone())).as_ref(),

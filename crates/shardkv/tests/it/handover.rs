@@ -1,7 +1,7 @@
 //! Handing a shard over when its new owner dies, or when a group is replaced.
 
 use layer_simulations::direct::{joining, members};
-use paxosrsm::{StateMachine, memory::Space};
+use paxosrsm::{Metered, StateMachine, memory::Space};
 use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup, Members};
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use shardkv::{
     Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     WriteRequest,
-    layer::{Attachment, LAYER, RequestId, TableUpdate},
+    layer::{Accounted, Attachment, LAYER, RequestId, TableUpdate},
     transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 use shardmaster::{Change, ExpiredClients};
@@ -48,10 +48,12 @@ impl Attachment for Reservations {
     fn expire_clients(&mut self, expired: ExpiredClients) {
         self.0.retain(|(client, _)| !expired.contains(*client));
     }
+}
 
+impl Accounted for Reservations {
     fn overhead(&self) -> Overhead {
         let pending_bytes =
-            self.0.iter().map(|(_, key)| (size_of::<Self::Item>() + key.len()) as u64);
+            self.0.iter().map(|(_, key)| (size_of::<(ClientId, Bytes)>() + key.len()) as u64);
         Overhead { pending_bytes: pending_bytes.sum(), ..Overhead::default() }
     }
 }

@@ -21,6 +21,7 @@ use paxosrsm::{
     state_machine::{encode, fingerprint},
 };
 use protocol::Rng;
+use shardkv::layer::Fate;
 use shardkv::{
     Command, Group, Response, WriteRequest,
     layer::Phase,
@@ -182,7 +183,9 @@ impl<'a> State<'a> {
             }
 
             let kept = self.harness.groups.values().any(|group| {
-                group.former().any(|former| former.shard == shard && !former.copy.is_dropped)
+                group
+                    .former()
+                    .any(|former| former.shard == shard && former.copy.fate() != Fate::Dropped)
             });
             if serving.is_empty() && !kept {
                 return Err(format!("no lost shards: no group has a copy of {shard}"));

@@ -7,7 +7,7 @@ use std::assert_matches;
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::{
-    StateMachine,
+    Metered, StateMachine,
     memory::{Priority, Space},
 };
 
@@ -212,7 +212,7 @@ fn retries_need_no_space_and_deletes_only_the_reserve() {
     let delete = write_command(id(1, 2), 1, Op::Delete(b("0k")));
     assert_eq!(group.needed_space(&delete), Space::Reserve(Priority::Delete));
     group.apply(delete);
-    assert_eq!(group.take_freed_bytes(), 7);
+    assert_eq!(group.usage().freed_bytes, 7);
 }
 
 #[test]

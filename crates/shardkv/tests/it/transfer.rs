@@ -11,6 +11,7 @@ use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardmaster::Change;
 
+use shardkv::layer::Fate;
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     Version, WrongGroup,
@@ -169,7 +170,8 @@ fn unassigned_shards_are_kept_for_next_group() {
     for next in [1, 2] {
         harness.change(Change::Leave { gids: [Gid(1)].into(), allow_empty: true });
         harness.finish_migrations();
-        let kept = harness.group(1).former().filter(|former| !former.copy.is_dropped).count();
+        let kept =
+            harness.group(1).former().filter(|former| former.copy.fate() != Fate::Dropped).count();
         assert_eq!((harness.group(1).owned().count(), kept), (0, 4), "owned and kept shards");
         harness.change(joining(&[next]));
         harness.finish_migrations();
@@ -430,7 +432,6 @@ fn replayed_migration_commands_change_nothing() {
         sent.push((1, command.clone()));
         assert_eq!(harness.group(1).apply(command), Response::Ok);
     }
-    harness.group(1).take_freed_bytes();
 
     let before = harness.groups.clone();
     for (gid, command) in sent {

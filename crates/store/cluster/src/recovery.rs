@@ -295,7 +295,7 @@ pub fn read_keys(storage: Arc<dyn Storage>) -> Result<BTreeMap<Bytes, Entry>, Re
     let mut keys = BTreeMap::new();
     // A group that finds itself outdated stops serving, and keeps its shards without an owner.
     for former in state.group().former().map(|former| former.copy) {
-        if !former.to.is_some() && !former.is_dropped {
+        if former.fate() == shardkv::layer::Fate::Unassigned {
             keys.extend(former.shard.table().iter_from(&[]));
         }
     }

@@ -11,16 +11,16 @@ pub(crate) mod expiry;
 pub(crate) mod restore;
 mod scan;
 pub(crate) mod scheduler;
+mod space;
 pub(crate) mod watch;
 
 use std::{borrow::BorrowMut, fmt::Debug};
 
 use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
-    ClusterVersion, LazySnapshot,
+    ClusterVersion, LazySnapshot, Metered,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
-    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -53,7 +53,7 @@ pub trait Lower
 where
     Self: StateMachine<Command = txn2pc::Command, Response = txn2pc::Response>,
     Self: StateMachine<Query = txn2pc::Query, QueryResult = txn2pc::QueryResult>,
-    Self: BorrowMut<Participant> + Clone + Debug + Serialize + DeserializeOwned,
+    Self: Metered + BorrowMut<Participant> + Clone + Debug + Serialize + DeserializeOwned,
 {
 }
 
@@ -157,62 +157,6 @@ impl<P: Lower> StateMachine for Store<P> {
 
     fn allows_stale_read(query: &Query) -> bool {
         matches!(query, Query::Txn2pc(query) if P::allows_stale_read(query))
-    }
-
-    fn needed_space(&self, command: &Command) -> Space {
-        match command {
-            Command::Txn2pc(command) => self.participant.needed_space(command),
-            Command::Restore(command) if !command.puts().is_empty() => Space::Headroom,
-            // The other commands add only marks, and histories, which shrink when space runs short.
-            _ => Space::None,
-        }
-    }
-
-    fn growth_bytes(&self, command: &Command) -> usize {
-        match command {
-            Command::Txn2pc(command) => self.participant.growth_bytes(command),
-            Command::Restore(command) => command.puts().len() * restore::STORED_KEY_BYTES,
-            _ => 0,
-        }
-    }
-
-    /// Writes wait while a backup has paused the group.
-    fn is_urgent(command: &Command) -> bool {
-        match command {
-            Command::Txn2pc(command) => P::is_urgent(command),
-            command => matches!(command, Command::Backup(_)),
-        }
-    }
-
-    fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        if self.is_paused() {
-            None
-        } else if self.history_bytes() as u64 > max_bytes {
-            Some(Command::Shrink(max_bytes))
-        } else {
-            self.participant.shrink_command(max_bytes).map(Command::Txn2pc)
-        }
-    }
-
-    fn checksum(&self) -> Option<u64> {
-        self.participant.checksum()
-    }
-
-    fn take_freed_bytes(&mut self) -> u64 {
-        self.participant.take_freed_bytes()
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.participant.memory_bytes() + self.history_budget.memory_bytes()
-    }
-
-    fn overhead(&self) -> Overhead {
-        let cache_bytes = self.history_budget.memory_bytes();
-        self.participant.overhead() + Overhead { cache_bytes, ..Overhead::default() }
-    }
-
-    fn keeps_old_version(&self) -> bool {
-        self.backup.phase != backup::BackupPhase::Ended || self.participant.keeps_old_version()
     }
 
     fn snapshot(&self) -> LazySnapshot {

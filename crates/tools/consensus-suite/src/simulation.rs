@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use group_simulation::{GroupParams, ReplicaGroup, consensus::Protocol};
 use paxosrsm::{
-    Codec, ConsensusEngine, LazySnapshot, RequestError, Slot, SnapshotReader, StateMachine,
+    Codec, ConsensusEngine, LazySnapshot, Metered, RequestError, Slot, SnapshotReader,
+    StateMachine,
     core::Replica,
     message::{Consistency, Output, Reply, Request},
     state_machine::read_serde,
@@ -112,6 +113,8 @@ struct Counter(u64);
 impl Counter {
     const SNAPSHOT_FORMAT: u8 = 1;
 }
+
+impl Metered for Counter {}
 
 impl StateMachine for Counter {
     type Command = Named;

@@ -8,7 +8,7 @@ mod snapshots;
 use std::{fmt::Debug, time::Duration};
 
 use paxosrsm::{
-    ConsensusEngine, MultiPaxos, Slot, StateMachine,
+    ConsensusEngine, Metered, MultiPaxos, Slot, StateMachine,
     consensus::{Consensus, Level, Role},
     core::{Replica, Stopwatch},
     message::{Output, Reply, Request},
@@ -135,7 +135,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     }
 
     /// Recovers a replica from its log and its newest snapshot, or from `empty` if it has none.
-    pub fn recover<M: StateMachine>(
+    pub fn recover<M: Metered>(
         &self,
         me: NodeId,
         seed: u64,

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use paxosrsm::{Codec, StateMachine};
+use paxosrsm::{Codec, Metered, StateMachine};
 use protocol::Gid;
 use shardkv::{Group, layer::Attachment};
 
@@ -42,7 +42,7 @@ impl StoreLimits {
 }
 
 /// The state machine of a [`Layer`]. It accepts the encoded requests of the layers below.
-pub trait GroupMachine: StateMachine + Clone + Debug + PartialEq {
+pub trait GroupMachine: Metered + Clone + Debug + PartialEq {
     /// What the layer keeps in each shard.
     type Attachment: Attachment;
 

@@ -455,7 +455,7 @@ fn describe_machine(machine: &Machine) -> String {
         group.owned().map(|(shard, owned)| format!("{} {:?}", shard.0, owned.phase)).collect();
     let former: Vec<String> = group
         .former()
-        .map(|(shard, former)| format!("{} at {} to {:?}", shard.0, former.config.0, former.to))
+        .map(|(shard, former)| format!("{} at {}: {:?}", shard.0, former.config.0, former.fate))
         .collect();
     format!("; {}: {owned:?}, former {former:?}", group.map().num)
 }

@@ -94,12 +94,8 @@ impl Client {
             return Ok(());
         }
 
-        // This query never waits for a lock, and only the group that serves the shard answers it.
-        let ask = |&shard| {
-            let query = Query::TxnStatus(TxnId::NONE, shard);
-            self.request_alone(ShardRequest::Query(vec![shard], query))
-        };
-        let replies = try_join_all(shards.iter().map(ask).collect::<Vec<_>>());
+        let replies =
+            try_join_all(shards.iter().map(|shard| self.ping(*shard)).collect::<Vec<_>>());
         if let Some(Ok(_)) = self.environment().timeout_at(deadline, replies).await {
             return Ok(());
         }
@@ -110,6 +106,13 @@ impl Client {
              unfinished; try again when the group is back"
         );
         Err(shardkv::Error::Unreachable(cause).into())
+    }
+
+    /// Waits until the group that serves `shard` has answered a query that never waits for a lock.
+    async fn ping(&self, shard: ShardId) -> Result<(), Error> {
+        let any_status = Query::TxnStatus(TxnId::NONE, shard);
+        self.request_alone(ShardRequest::Query(vec![shard], any_status)).await?;
+        Ok(())
     }
 
     /// Starts `coordinator`, which goes on even if the caller stops waiting. The result is the outcome,

@@ -14,7 +14,7 @@ use table::Timestamp;
 
 use super::{
     participant::Participant,
-    statuses::{Outcome, StoredStatus},
+    statuses::{Ending, Outcome, StoredStatus},
 };
 use crate::{
     command::Response,
@@ -64,7 +64,10 @@ impl Participant {
             self.update_served(*shard, |shard| {
                 shard.count_operation();
                 shard.attachment.statuses.close_below(id.client, first_incomplete);
-                shard.attachment.statuses.set(id, StoredStatus::finished(outcome, Vec::new()));
+                shard
+                    .attachment
+                    .statuses
+                    .set(id, StoredStatus::finished(outcome, Ending::Executed));
             });
         }
         Response::Outcome(outcome)

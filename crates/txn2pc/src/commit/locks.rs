@@ -14,11 +14,6 @@ use table::{KeyRange, Write};
 
 use crate::txn::{Access, OpResult, TxnId};
 
-/// The memory of an [`Intent`] in bytes, without its lists.
-const INTENT_BYTES: usize = 256;
-/// The memory of each key of an intent with its lock, in bytes and without the key's contents.
-pub(crate) const LOCKED_KEY_BYTES: usize = 320;
-
 /// One shard's part of a prepared transaction. Its keys stay locked until the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
@@ -32,18 +27,6 @@ pub struct Intent {
     pub reads: Vec<Bytes>,
     /// The operations' results, computed at prepare time.
     pub results: Vec<OpResult>,
-}
-
-impl Intent {
-    /// Returns an estimate of the memory of the intent and its locks, in bytes.
-    fn memory_bytes(&self) -> usize {
-        let writes = self.writes.iter().map(|(key, write)| key.len() + write.size());
-        let reads = self.reads.iter().map(Bytes::len);
-        let keys: usize = writes.chain(reads).map(|bytes| LOCKED_KEY_BYTES + bytes).sum();
-        let results =
-            self.results.iter().map(|result| size_of::<OpResult>() + result.value_bytes());
-        INTENT_BYTES + size_of_val(self.participants.as_slice()) + keys + results.sum::<usize>()
-    }
 }
 
 /// The lock that prepared transactions hold on a key.
@@ -60,7 +43,7 @@ enum KeyLock {
 pub struct KeyLocks {
     by_key: BTreeMap<Bytes, KeyLock>,
     /// The memory of the locks, and of the intents that hold them.
-    bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 impl KeyLocks {
@@ -99,11 +82,6 @@ impl KeyLocks {
             KeyLock::Exclusive(holder) => Some((key, *holder)),
             KeyLock::Shared(_) => None,
         })
-    }
-
-    /// Returns an estimate of the memory of all locks and of the intents that hold them, in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.bytes
     }
 
     /// Locks the keys of `intent`. The caller has checked that no other transaction conflicts.

@@ -1,6 +1,5 @@
 //! Moves a shard's votes with it. The new owner takes the locks again from the intents.
 
-use paxosrsm::memory::Overhead;
 use serde::{Deserialize, Serialize};
 use shardkv::{
     ClientId,
@@ -58,9 +57,5 @@ impl Attachment for ShardTxns {
 
     fn expire_clients(&mut self, expired: ExpiredClients) {
         self.statuses.expire(expired);
-    }
-
-    fn overhead(&self) -> Overhead {
-        Overhead { pending_bytes: self.locks.memory_bytes() as u64, ..self.statuses.overhead() }
     }
 }

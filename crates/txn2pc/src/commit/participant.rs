@@ -33,9 +33,6 @@ pub struct Participant {
     pub(crate) max_result_bytes: usize,
     /// The bytes by which the bulky results have grown since they were last checked against that limit.
     pub(crate) result_growth: usize,
-    /// Bytes freed by shrinking since the last call of `take_freed_bytes`.
-    #[serde(skip)]
-    pub(crate) freed_bytes: u64,
 }
 
 impl Participant {

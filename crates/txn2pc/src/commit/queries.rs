@@ -5,7 +5,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use shardkv::{ClientId, ShardId};
 
-use super::{locks::Intent, participant::Participant, statuses::StoredStatus};
+use super::{
+    locks::Intent,
+    participant::Participant,
+    statuses::{Ending, StoredStatus},
+};
 use crate::{
     command::{Decision, EarlierRead, PreparedTxn, QueryResult},
     txn::{Access, MAX_OPERATIONS, ReadResult, TxnId},
@@ -101,11 +105,10 @@ impl Participant {
                 StoredStatus::Prepared => {
                     Some(shard.attachment.intents.get(&id)?.participants.clone())
                 }
-                // The status of an `Exec` lists no shards.
-                StoredStatus::Finished { participants, .. } if participants.is_empty() => {
-                    Some(vec![shard_id])
+                StoredStatus::Finished { ending: Ending::Executed, .. } => Some(vec![shard_id]),
+                StoredStatus::Finished { ending: Ending::Decided { participants }, .. } => {
+                    Some(participants.clone())
                 }
-                StoredStatus::Finished { participants, .. } => Some(participants.clone()),
             }
         })
     }
@@ -124,13 +127,17 @@ impl Participant {
 
             for (client, session) in state.attachment.statuses.sessions().select(is_expired) {
                 for (seq, status) in session.responses() {
-                    let StoredStatus::Finished { outcome, participants, .. } = status else {
+                    let StoredStatus::Finished {
+                        outcome,
+                        ending: Ending::Decided { participants },
+                        ..
+                    } = status
+                    else {
                         continue;
                     };
                     let id = TxnId { client, seq: *seq };
-                    let is_of_exec = participants.is_empty();
                     let is_on_earlier_page = after.is_some_and(|after| (shard, id) <= after);
-                    if is_of_exec || is_on_earlier_page {
+                    if is_on_earlier_page {
                         continue;
                     }
 

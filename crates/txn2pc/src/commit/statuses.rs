@@ -7,30 +7,18 @@
 //!
 //! A yes vote stays until the decision, even if the client closes the transaction. A decision stays
 //! even after the client id has expired, because another participant may still ask for that decision.
-//!
-//! An outcome is small, but its results can take megabytes. So the values that were read, and all results
-//! after the first few, are *bulky*: they are discarded when there are too many, and the outcome stays.
 
-use std::collections::BTreeSet;
-
-use bytes::Bytes;
-use paxosrsm::memory::Overhead;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use shardkv::{
     ClientId, SeqNum, ShardId,
     layer::{ClosedRequests, SessionItem, ShardSessions},
 };
 use shardmaster::ExpiredClients;
 
-use crate::txn::{AbortReason, OpResult, ReadResult, TxnId};
-
-/// The number of a status's first results that are not bulky, unless they are values.
-const MAX_SMALL_RESULTS: usize = 4;
-/// The memory of a status's entry in the index of bulky results, in bytes.
-const INDEX_ENTRY_BYTES: usize = 64;
-/// The size in bytes up to which a status copies a value instead of sharing it. A table keeps a small
-/// value in one allocation with its key, and a shared value would keep that whole allocation in memory.
-const MAX_COPIED_VALUE_BYTES: usize = 1 << 10;
+use crate::{
+    production::results::Contents,
+    txn::{AbortReason, OpResult, TxnId},
+};
 
 /// Which of the two decisions ends a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,105 +65,63 @@ pub enum StoredStatus {
         /// The outcome, with the results of this shard's operations only. Those that are missing at the
         /// end were [discarded](OpResult::Discarded).
         outcome: Outcome,
-        /// All shards of a two-phase commit. Empty for a single-group request.
-        participants: Vec<ShardId>,
+        /// How the request has come to its outcome.
+        ending: Ending,
         /// The status's place in the order in which bulky results are discarded, lowest first. It
         /// is stored here so that it migrates with the status.
         result_order: u64,
     },
 }
 
+/// How a request has come to its outcome. It is stored as the list of its participants, of which an `Exec` has none.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(from = "Vec<ShardId>")]
+pub enum Ending {
+    /// One group has executed it.
+    Executed,
+    /// Two-phase commit has decided it.
+    Decided {
+        /// All shards of the transaction.
+        participants: Vec<ShardId>,
+    },
+}
+
+impl Ending {
+    /// Returns the shards that were asked to vote.
+    #[must_use]
+    pub fn participants(&self) -> &[ShardId] {
+        match self {
+            Self::Executed => &[],
+            Self::Decided { participants } => participants,
+        }
+    }
+}
+
+impl From<Vec<ShardId>> for Ending {
+    fn from(participants: Vec<ShardId>) -> Self {
+        if participants.is_empty() { Self::Executed } else { Self::Decided { participants } }
+    }
+}
+
+impl Serialize for Ending {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        self.participants().serialize(output)
+    }
+}
+
 impl StoredStatus {
     /// Creates the status of a finished request. [`StoredStatuses::set`] assigns its `result_order`.
     #[must_use]
-    pub fn finished(outcome: Outcome, participants: Vec<ShardId>) -> Self {
-        Self::Finished { outcome, participants, result_order: 0 }
-    }
-
-    /// Returns the status's place in the order of bulky results and their memory, if it has any.
-    fn bulky_results(&self) -> Option<(u64, usize)> {
-        let Self::Finished { outcome: Outcome::Committed(results), result_order, .. } = self else {
-            return None;
-        };
-        let further_results = results.len().saturating_sub(MAX_SMALL_RESULTS);
-        let values: usize = results.iter().map(OpResult::value_bytes).sum();
-        let bytes = further_results * size_of::<OpResult>() + values;
-        if bytes == 0 {
-            return None;
-        }
-        Some((*result_order, INDEX_ENTRY_BYTES + bytes))
-    }
-
-    /// Returns the memory that the status points to, without the bulky results.
-    fn outcome_bytes(&self) -> usize {
-        let Self::Finished { outcome, participants, .. } = self else { return 0 };
-        let details = match outcome {
-            Outcome::Committed(results) => {
-                results.len().min(MAX_SMALL_RESULTS) * size_of::<OpResult>()
-            }
-            Outcome::Aborted(reason) => reason.key().map_or(0, Bytes::len),
-        };
-        details + size_of_val(participants.as_slice())
-    }
-
-    /// Frees the memory that `bulky_results` and `outcome_bytes` do not count. That is the spare capacity of
-    /// the results, and the allocations that small values share with the table.
-    fn release_spare_memory(&mut self) {
-        let Self::Finished { outcome: Outcome::Committed(results), .. } = self else { return };
-        results.shrink_to_fit();
-        for result in results {
-            if let OpResult::Read(ReadResult { value: Some(value), .. }) = result
-                && value.len() <= MAX_COPIED_VALUE_BYTES
-            {
-                *value = Bytes::copy_from_slice(value);
-            }
-        }
-    }
-
-    fn discard_bulky_results(&mut self) {
-        let Self::Finished { outcome: Outcome::Committed(results), .. } = self else { return };
-        results.truncate(MAX_SMALL_RESULTS);
-        results.shrink_to_fit();
-        for result in results {
-            if result.value_bytes() > 0 {
-                *result = OpResult::Discarded;
-            }
-        }
-    }
-}
-
-/// The memory that the statuses point to, and an index of those that have bulky results.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Contents {
-    outcome_bytes: usize,
-    result_bytes: usize,
-    /// The `result_order` and the id of each status that has bulky results.
-    by_result_order: BTreeSet<(u64, TxnId)>,
-}
-
-impl Contents {
-    fn insert(&mut self, id: TxnId, status: &StoredStatus) {
-        self.outcome_bytes += status.outcome_bytes();
-        if let Some((order, bytes)) = status.bulky_results() {
-            self.by_result_order.insert((order, id));
-            self.result_bytes += bytes;
-        }
-    }
-
-    fn remove(&mut self, id: TxnId, status: &StoredStatus) {
-        self.outcome_bytes -= status.outcome_bytes();
-        if let Some((order, bytes)) = status.bulky_results() {
-            self.by_result_order.remove(&(order, id));
-            self.result_bytes -= bytes;
-        }
+    pub fn finished(outcome: Outcome, ending: Ending) -> Self {
+        Self::Finished { outcome, ending, result_order: 0 }
     }
 }
 
 /// The statuses of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredStatuses {
-    sessions: ShardSessions<StoredStatus>,
-    contents: Contents,
+    pub(crate) sessions: ShardSessions<StoredStatus>,
+    pub(crate) contents: Contents,
 }
 
 impl StoredStatuses {
@@ -223,13 +169,7 @@ impl StoredStatuses {
                 return;
             }
 
-            if let StoredStatus::Finished { result_order, .. } = &mut status
-                && let Some((newest, _)) = self.contents.by_result_order.last()
-            {
-                *result_order = newest.saturating_add(1);
-            }
-            status.release_spare_memory();
-            self.contents.insert(id, &status);
+            self.contents.insert_newest(id, &mut status);
             session.insert(id.seq, status);
         });
     }
@@ -244,13 +184,12 @@ impl StoredStatuses {
     pub(crate) fn expire(&mut self, expired: ExpiredClients) {
         // The closure says whether the status stays. Another shard may still ask for a vote or a
         // decision.
-        self.sessions.expire(expired, |id, status| {
-            let StoredStatus::Finished { participants, .. } = status else { return true };
-            let is_of_exec = participants.is_empty();
-            if is_of_exec {
+        self.sessions.expire(expired, |id, status| match status {
+            StoredStatus::Finished { ending: Ending::Executed, .. } => {
                 self.contents.remove(id, status);
+                false
             }
-            !is_of_exec
+            StoredStatus::Finished { .. } | StoredStatus::Prepared => true,
         });
     }
 
@@ -262,37 +201,5 @@ impl StoredStatuses {
             self.contents.insert(TxnId { client, seq }, status);
         }
         self.sessions.install(item);
-    }
-
-    /// Returns an estimate of the memory of all statuses.
-    pub(crate) fn overhead(&self) -> Overhead {
-        Overhead {
-            session_bytes: (self.sessions.memory_bytes() + self.contents.outcome_bytes) as u64,
-            cache_bytes: self.result_bytes() as u64,
-            pending_bytes: 0,
-        }
-    }
-
-    /// Returns the memory of the bulky results, in bytes.
-    pub(crate) fn result_bytes(&self) -> usize {
-        self.contents.result_bytes
-    }
-
-    /// Discards the oldest bulky results until the rest fit into `max_bytes`. The outcomes stay. Returns
-    /// the bytes freed.
-    pub(crate) fn trim_results(&mut self, max_bytes: usize) -> usize {
-        let before = self.contents.result_bytes;
-        while self.contents.result_bytes > max_bytes
-            && let Some(&(_, id)) = self.contents.by_result_order.first()
-        {
-            self.sessions.update(id.client, |session| {
-                let mut status = session.remove(id.seq).expect("an indexed status exists");
-                self.contents.remove(id, &status);
-                status.discard_bulky_results();
-                self.contents.insert(id, &status);
-                session.insert(id.seq, status);
-            });
-        }
-        before - self.contents.result_bytes
     }
 }

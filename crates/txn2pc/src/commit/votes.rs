@@ -25,7 +25,7 @@ use table::Write;
 
 use super::{
     locks::{Intent, KeyLocks},
-    statuses::{DecisionKind, Outcome, StoredStatus, StoredStatuses},
+    statuses::{DecisionKind, Ending, Outcome, StoredStatus, StoredStatuses},
 };
 use crate::txn::{AbortReason, OpResult, TxnId};
 
@@ -227,6 +227,7 @@ impl ShardTxns {
 
     /// Records the outcome, in place of any earlier status.
     fn finish(&mut self, id: TxnId, outcome: Outcome, participants: &[ShardId]) {
-        self.statuses.set(id, StoredStatus::finished(outcome, participants.to_vec()));
+        let ending = Ending::Decided { participants: participants.to_vec() };
+        self.statuses.set(id, StoredStatus::finished(outcome, ending));
     }
 }

@@ -45,9 +45,31 @@ pub(super) struct BlockedReads {
     bytes: usize,
 }
 
+/// The kind of a read, which determines how its wait can end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReadKind {
+    /// A query of another layer, which has no result `Blocked`.
+    OfOtherLayer,
+    /// A read of several keys, which overlapping transactions could keep locked indefinitely.
+    CanStarve,
+    /// A read of one key, or a locking read.
+    GetsItsTurn,
+}
+
+impl ReadKind {
+    pub(super) fn of(query: &Query) -> Self {
+        match query {
+            Query::Shardkv(_) => Self::OfOtherLayer,
+            _ if query.can_starve() => Self::CanStarve,
+            _ => Self::GetsItsTurn,
+        }
+    }
+}
+
 #[derive(Debug)]
 struct BlockedRead {
     request: Pending,
+    kind: ReadKind,
     /// The transaction whose decision the read awaits, or the write that a locking read awaits.
     blocker: TxnId,
     deadline: Time,
@@ -56,13 +78,19 @@ struct BlockedRead {
 impl BlockedReads {
     /// Holds a read until [`wake`](Self::wake) is called for `blocker`. A read that has waited too long
     /// or too often is answered at once instead.
-    pub(super) fn hold(&mut self, cx: &mut Context<'_>, mut request: Pending, blocker: TxnId) {
+    pub(super) fn hold(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut request: Pending,
+        kind: ReadKind,
+        blocker: TxnId,
+    ) {
         // A read that is blocked a second time keeps its deadline.
         let deadline = request.held_since.get_or_insert(cx.now.local).plus(QUEUE_TIMEOUT);
-        let is_starving = request.evaluations > MAX_AWAITED_DECISIONS
-            && Query::decode(&request.bytes).is_some_and(|query| query.can_starve());
+        let is_starving =
+            kind == ReadKind::CanStarve && request.evaluations > MAX_AWAITED_DECISIONS;
         if is_starving || deadline <= cx.now.local {
-            cx.out.push(give_up(request, blocker));
+            cx.out.push(give_up(request, kind, blocker));
             return;
         }
 
@@ -74,7 +102,7 @@ impl BlockedReads {
         // A read that has waited before can have an earlier deadline than the last one in the list.
         self.bytes += request.bytes.len();
         let position = self.reads.partition_point(|read| read.deadline <= deadline);
-        self.reads.insert(position, BlockedRead { request, blocker, deadline });
+        self.reads.insert(position, BlockedRead { request, kind, blocker, deadline });
     }
 
     /// Has the replica evaluate the reads that wait for `id`. One that is still blocked returns to `hold`.
@@ -99,7 +127,7 @@ impl BlockedReads {
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         while let Some(read) = self.reads.pop_front_if(|read| read.deadline <= cx.now.local) {
             self.bytes -= read.request.bytes.len();
-            cx.out.push(give_up(read.request, read.blocker));
+            cx.out.push(give_up(read.request, read.kind, read.blocker));
         }
     }
 
@@ -122,10 +150,11 @@ impl BlockedReads {
 }
 
 /// Tells the client that its read is still blocked.
-fn give_up(request: Pending, blocker: TxnId) -> Action {
-    match Query::decode(&request.bytes) {
-        // A query of another layer has no result `Blocked`, so its client gets `Busy`.
-        Some(Query::Shardkv(_)) | None => Action::Reject(request),
-        Some(_) => Action::Reply(request, QueryResult::Blocked(blocker).to_bytes()),
+fn give_up(request: Pending, kind: ReadKind, blocker: TxnId) -> Action {
+    match kind {
+        ReadKind::OfOtherLayer => Action::Reject(request),
+        ReadKind::CanStarve | ReadKind::GetsItsTurn => {
+            Action::Reply(request, QueryResult::Blocked(blocker).to_bytes())
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! What the leader of a group admits when the memory is full. A key's first digit is its shard.
 
 use paxosrsm::{
-    Codec, RequestError, StateMachine,
+    Codec, Metered, RequestError,
     core::{Config, Replica},
     memory::MemoryUse,
     message::{Reply, Request},
@@ -52,8 +52,8 @@ impl Leader {
         MemoryUse {
             resident_bytes: 0,
             limit_bytes: 1 << 30,
-            data_bytes: self.state().memory_bytes(),
-            overhead: self.state().overhead(),
+            data_bytes: self.state().usage().memory_bytes(),
+            overhead: self.state().usage().overhead,
             data_limit_bytes: self.data_limit_bytes,
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use layer_simulations::direct::{add_messages, pending_migrations};
-use paxosrsm::{StateMachine, conformance, memory::Space};
+use paxosrsm::{Metered, StateMachine, conformance, memory::Space};
 use shardkv::{
     ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup,
     layer::{ClosedRequests, SessionItem},
@@ -101,7 +101,7 @@ fn statuses() -> Vec<TxnStatus> {
 
 fn items() -> Vec<ShardTxnsItem> {
     let participants = vec![ShardId(1), ShardId(300)];
-    let finished = |outcome| StoredStatus::finished(outcome, participants.clone());
+    let finished = |outcome| StoredStatus::finished(outcome, participants.clone().into());
     let client = |status| {
         ShardTxnsItem::Session(SessionItem {
             client: ClientId::lowest(300),
@@ -335,7 +335,6 @@ fn encodings_match_golden_bytes() {
     for (name, group) in
         ["old owner", "new owner"].into_iter().zip(mid_migration().groups.values_mut())
     {
-        group.take_freed_bytes();
         let snapshot = group.snapshot().into_bytes();
         assert_eq!(
             paxosrsm::state_machine::restore::<Participant>(&Bytes::from(snapshot.clone()))

@@ -1,6 +1,6 @@
 //! The limit of the bulky results, which a group keeps to answer retries.
 
-use paxosrsm::StateMachine;
+use paxosrsm::{Metered, StateMachine};
 use simulator::b;
 use txn2pc::{Limits, Op, OpResult, Participant, Response, layer::Outcome};
 
@@ -59,7 +59,7 @@ fn limit_is_for_all_shards_together_and_leaves_the_first_results_of_each_retry()
     let deletes = |client: u64| body(&vec![(&*format!("{}", client % 5 * 2), Op::Delete); 500]);
     for client in 1..=50 {
         exec(group, id(client, 1), deletes(client));
-        assert!(group.overhead().cache_bytes <= MAX_RESULT_BYTES as u64);
+        assert!(group.usage().overhead.cache_bytes <= MAX_RESULT_BYTES as u64);
     }
 
     let mut expected = vec![OpResult::Deleted(false); 4];
@@ -80,9 +80,9 @@ fn closed_and_expired_requests_free_their_share() {
 fn shrink_discards_the_oldest_values() {
     let mut harness = full_budget([3, 1, 4, 2]);
     let group = harness.group(1);
-    let half = group.overhead().cache_bytes / 2;
+    let half = group.usage().overhead.cache_bytes / 2;
     group.apply(group.shrink_command(half).expect("too much is kept"));
-    assert_eq!((group.take_freed_bytes(), group.shrink_command(half)), (half, None));
+    assert_eq!((group.usage().freed_bytes, group.shrink_command(half)), (half, None));
     assert_eq!(
         [3, 1, 4, 2].map(|client| reply_has_value(group, client)),
         [false, false, true, true]

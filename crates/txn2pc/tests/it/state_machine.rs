@@ -6,7 +6,7 @@ use std::{assert_matches, collections::BTreeMap};
 
 use bytes::Bytes;
 use paxosrsm::{
-    StateMachine,
+    Metered, StateMachine,
     memory::{Priority, Space},
 };
 use shardkv::{ConfigNum, Gid, WrongGroup};
@@ -493,7 +493,7 @@ fn retries_need_no_space_and_deletes_only_the_reserve() {
     assert_eq!(group.needed_space(&delete), Space::Reserve(Priority::Delete));
     group.apply(delete);
     decide(&mut group, id(1, 2), 0, Commit);
-    assert_eq!(group.take_freed_bytes(), 7);
+    assert_eq!(group.usage().freed_bytes, 7);
 }
 
 /// A client that got `NoSpace` instead of `WrongGroup` would never look for the right group.

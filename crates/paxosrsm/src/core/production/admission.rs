@@ -89,7 +89,7 @@ struct Admitted {
 
 /// The budgets of a leader.
 #[derive(Debug, Default)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     headroom: SpaceBudget,
     /// One for each [`Priority`].
     reserves: [SpaceBudget; Priority::ALL.len()],
@@ -102,7 +102,7 @@ impl Admission {
     /// Admits a command of `size` bytes that makes the state grow by `growth` more, or returns the refusal.
     ///
     /// `needed_space` may be slow, and is not called while the group has ample space.
-    pub(super) fn admit(
+    pub(in crate::core) fn admit(
         &mut self,
         size: usize,
         growth: usize,

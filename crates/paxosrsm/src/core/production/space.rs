@@ -16,9 +16,9 @@ use wal::space::GRACE_INTERVALS;
 
 use super::admission::{Admission, Headroom};
 use crate::{
-    consensus::{Consensus, RequestError, Slot},
-    core::{Decoded, Replica},
-    memory::{MemoryUse, Priority},
+    consensus::{Consensus, Slot},
+    core::Replica,
+    memory::{MemoryUse, Priority, Usage},
     message::PeerHeadroom,
 };
 
@@ -57,7 +57,7 @@ struct Report {
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
 pub(in crate::core) struct SpaceState {
-    admission: Admission,
+    pub(in crate::core) admission: Admission,
     /// Whether the latest measurement was at the disk reserve or the quota.
     is_disk_full: bool,
     pub(in crate::core) memory: Option<MemoryUse>,
@@ -77,6 +77,8 @@ pub(in crate::core) struct SpaceState {
     applied_bytes: u64,
     /// Bytes that these commands have freed.
     freed_bytes: u64,
+    /// The state's [`Usage::freed_bytes`] after the previous entry.
+    freed_before: u64,
     /// The index of the latest snapshot that was started.
     started_snapshot: Slot,
     /// The bytes of commands between the durable snapshot and `started_snapshot`.
@@ -116,9 +118,13 @@ impl SpaceState {
         });
     }
 
-    pub(in crate::core) fn on_applied(&mut self, bytes: u64, freed: u64) {
+    /// Counts an entry of `bytes` that has left the state with `usage`. Returns the bytes that it has freed.
+    pub(in crate::core) fn on_applied(&mut self, bytes: u64, usage: Usage) -> u64 {
+        let freed = usage.freed_bytes.saturating_sub(self.freed_before);
+        self.freed_before = usage.freed_bytes;
         self.applied_bytes += bytes;
         self.freed_bytes += freed;
+        freed
     }
 
     pub(in crate::core) fn on_snapshot_started(&mut self, upto: Slot, durable: Slot) {
@@ -131,6 +137,7 @@ impl SpaceState {
 
     /// Forgets the commands applied so far, because a peer's snapshot includes them.
     pub(in crate::core) fn on_snapshot_installed(&mut self) {
+        self.freed_before = 0;
         self.applied_bytes = 0;
         self.freed_bytes = 0;
     }
@@ -151,16 +158,6 @@ impl<C: Consensus> Replica<C> {
         self.snapshots.size
             + self.space.bytes_after(self.snapshots.durable())
             + self.backlog.bytes as u64
-    }
-
-    /// Charges a command to the leader's budgets, or refuses it.
-    pub(in crate::core) fn check_space(
-        &mut self,
-        size: usize,
-        command: &Decoded,
-    ) -> Result<(), RequestError> {
-        let growth = self.application.growth_bytes(command);
-        self.space.admission.admit(size, growth, || self.application.needed_space(command))
     }
 
     /// Handles a measurement of this replica's headroom.
@@ -249,7 +246,7 @@ impl<C: Consensus> Replica<C> {
         // values.
         memory.resident_bytes += self.snapshots.held_bytes();
         // The old version is freed in scattered pieces, which stay resident. Writes must resume nevertheless.
-        if self.application.keeps_old_version() {
+        if self.application.usage().keeps_old_version {
             memory.resident_bytes += memory.limit_bytes / 16;
         }
         memory

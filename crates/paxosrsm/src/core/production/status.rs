@@ -4,6 +4,7 @@ use crate::{consensus::Consensus, core::Replica, message::ReplicaStatus};
 
 impl<C: Consensus> Replica<C> {
     pub(in crate::core) fn status(&self) -> ReplicaStatus {
+        let usage = self.application.usage();
         ReplicaStatus {
             me: self.config.me,
             consensus: self.consensus.status(),
@@ -14,8 +15,8 @@ impl<C: Consensus> Replica<C> {
             entries: self.applied_entries,
             commands: self.applied_commands,
             state_bytes: self.state_bytes(),
-            state_memory_bytes: self.application.memory_bytes(),
-            state_overhead: self.application.overhead(),
+            state_memory_bytes: usage.memory_bytes(),
+            state_overhead: usage.overhead,
             memory: self.space.memory,
             disk: self.disk,
             is_full: self.space.is_full(),

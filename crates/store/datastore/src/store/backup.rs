@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shardkv::{
     ConfigNum, Gid, ShardId,
-    layer::{FormerEntry, Phase, Shard},
+    layer::{Fate, FormerEntry, Phase, Shard},
 };
 use table::{KeyRange, Page, Scan, Version};
 use txn2pc::{
@@ -239,10 +239,9 @@ impl<P: Lower> Store<P> {
 
     /// Returns the frozen and the served shards. Of two copies of a shard, the newer comes later.
     fn copies(&self) -> impl Iterator<Item = (ShardCopy, &Shard<ShardTxns>)> {
-        let former = self.group().former();
-        let frozen = former.filter(|former| !former.copy.is_dropped && former.copy.to.is_some());
-        let frozen = frozen.map(|FormerEntry { shard: id, config, copy }| {
-            (describe(id, &copy.shard, Some((copy.to, config))), &copy.shard)
+        let frozen = self.group().former().filter_map(|FormerEntry { shard: id, config, copy }| {
+            let Fate::FrozenFor(to) = copy.fate() else { return None };
+            Some((describe(id, &copy.shard, Some((to, config))), &copy.shard))
         });
         let served =
             self.group().served_shards().map(|(id, shard)| (describe(id, shard, None), shard));

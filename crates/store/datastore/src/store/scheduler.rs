@@ -98,11 +98,11 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
                 out.push(confirm_closed(request));
                 return;
             }
-            Event::Evaluated(request, QueryResult::Closed) => {
+            Event::Evaluated(request, _, QueryResult::Closed) => {
                 out.push(Action::RejectForGood(request, RESTORE_UNFINISHED));
                 return;
             }
-            Event::Evaluated(request, QueryResult::Open) => {
+            Event::Evaluated(request, _, QueryResult::Open) => {
                 out.push(Action::Reject(request));
                 return;
             }
@@ -124,12 +124,12 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
                 out.push(self.refuse_without_time(request));
                 return;
             }
-            Event::Evaluated(request, _) if self.may_show_expired_key(store, &request) => {
+            Event::Evaluated(request, query, _) if self.may_show_expired_key(store, &query) => {
                 out.push(Action::Reject(request));
                 return;
             }
             // The command was proposed before the pause, and has reached the log after it began.
-            Event::Applied(request, Response::Paused) => event = Event::Skipped(request),
+            Event::Applied(request, _, Response::Paused) => event = Event::Skipped(request),
             Event::Query(request, query) => {
                 let keys = expired_keys(store, &query, self.timer.time_if_key_expired());
                 if !keys.is_empty() {
@@ -138,24 +138,23 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
                 }
                 event = Event::Query(request, query);
             }
-            Event::Evaluated(_, QueryResult::Page(ref mut page, _)) => {
+            Event::Evaluated(_, _, QueryResult::Page(ref mut page, _)) => {
                 cut_page(store, page, self.timer.time_if_key_expired());
             }
-            // A scan waits for a transaction like any read, and the layer below keeps the blocked reads.
-            Event::Evaluated(request, QueryResult::Blocked(blocker)) => {
-                event = Event::Evaluated(request, txn2pc::QueryResult::Blocked(blocker).into());
+            // A scan waits like a get of its first key, and the layer below keeps the blocked reads.
+            Event::Evaluated(request, Query::Scan(_, scan), QueryResult::Blocked(blocker)) => {
+                let get = txn2pc::Query::from(shardkv::Query::Get(scan.range.start));
+                let blocked = txn2pc::QueryResult::Blocked(blocker);
+                event = Event::Evaluated(request, get.into(), blocked.into());
             }
-            Event::Evaluated(request, QueryResult::Changes(changes)) if changes.is_idle() => {
-                if let Some(Query::Changes(query)) = Query::decode(&request.bytes)
-                    && query.can_wait
-                {
-                    self.watchers.hold(request, query, |shard| store.table(shard), out);
-                    return;
-                }
-                event = Event::Evaluated(request, QueryResult::Changes(changes));
+            Event::Evaluated(request, Query::Changes(query), QueryResult::Changes(changes))
+                if changes.is_idle() && query.can_wait =>
+            {
+                self.watchers.hold(request, query, |shard| store.table(shard), out);
+                return;
             }
             // The client is still downloading, so the image stays.
-            Event::Evaluated(_, QueryResult::Backup(BackupReply::Keys(_))) => {
+            Event::Evaluated(_, _, QueryResult::Backup(BackupReply::Keys(_))) => {
                 if let Some(backup) = &mut self.backup
                     && backup.phase == BackupPhase::Resumed
                 {
@@ -232,7 +231,7 @@ impl<S> StoreScheduler<S> {
 
     /// Returns whether an evaluated read has met a key that should have kept it from starting. At a new
     /// leader, the key's entry may have been applied only after the read had arrived.
-    fn may_show_expired_key(&self, store: &Store<impl Lower>, request: &Pending) -> bool {
+    fn may_show_expired_key(&self, store: &Store<impl Lower>, query: &Query) -> bool {
         let lacks_time = self.timer.lacks_time();
         let time =
             if lacks_time { Some(END_OF_TIME) } else { self.timer.first_time_if_key_expired() };
@@ -240,11 +239,10 @@ impl<S> StoreScheduler<S> {
             return false;
         }
 
-        match Query::decode(&request.bytes) {
+        match query {
             // `cut_page` ends the page before such a key.
-            Some(Query::Scan(..)) if !lacks_time => false,
-            Some(query) => !expired_keys(store, &query, time).is_empty(),
-            None => false,
+            Query::Scan(..) if !lacks_time => false,
+            _ => !expired_keys(store, query, time).is_empty(),
         }
     }
 

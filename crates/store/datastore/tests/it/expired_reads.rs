@@ -147,7 +147,8 @@ fn new_leader_does_not_return_an_expired_key_whose_entry_it_applies_late() {
     scheduler.step(Harness::new(2, &[1]).group(1), Event::StartedLeading);
     scheduler.step(&group, Event::EntryApplied);
 
-    let evaluated = |key| Event::Evaluated(Pending::own(&get(key)), group.query(get(key)));
+    let evaluated =
+        |key| Event::Evaluated(Pending::own(&get(key)), get(key), group.query(get(key)));
     assert_matches!(scheduler.step(&group, evaluated("0last")), Some(Action::Reject(_)));
     assert_matches!(scheduler.step(&group, evaluated("0stays")), Some(Action::Reply(..)));
 }

@@ -14,7 +14,7 @@ use datastore::{
     watch::{Changes, ChangesQuery},
 };
 use layer_simulations::direct::add_messages;
-use paxosrsm::{Codec, StateMachine, conformance, memory::Space};
+use paxosrsm::{Codec, Metered, StateMachine, conformance, memory::Space};
 use shardkv::{
     ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup,
     transfer::{TransferCursor, TransferItem},
@@ -260,7 +260,6 @@ fn encodings_match_golden_bytes() {
     let mut harness = mid_migration();
     harness.group(2).apply(Command::Backup(BackupCommand::Pause(BACKUP, Duration::new(1, 300))));
     for (name, group) in ["old owner", "paused new owner"].iter().zip(harness.groups.values_mut()) {
-        group.take_freed_bytes();
         assert_eq!(restarted(group), *group);
         golden.add(name, &group.snapshot().into_bytes());
     }

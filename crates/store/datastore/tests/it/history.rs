@@ -9,7 +9,7 @@ use datastore::{
     internals::{BackupCommand, BackupId},
     watch::{Changes, ChangesQuery},
 };
-use paxosrsm::StateMachine;
+use paxosrsm::{Metered, StateMachine};
 use shardkv::{Gid, ShardId, transfer::TransferCursor};
 use simulator::b;
 use txn2pc::Op;
@@ -142,7 +142,7 @@ fn shrinking_cuts_the_largest_history_and_waits_for_the_end_of_a_pause() {
     assert_eq!(group.shrink_command(2000), None);
     group.end_backup();
     group.apply(group.shrink_command(2000).expect("the histories are too large"));
-    assert!(group.take_freed_bytes() > 2000);
+    assert!(group.usage().freed_bytes > 2000);
     assert!(changes(group, &[(0, 1)]).is_compacted);
     assert_eq!(versions(&changes(group, &[(1, 0), (0, 2)])), [1, 3]);
 }

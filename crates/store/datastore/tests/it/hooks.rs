@@ -12,9 +12,9 @@ use datastore::{
 };
 use net::{Caller, Role};
 use paxosrsm::{
-    Codec, LazySnapshot, SnapshotReader, StateMachine,
+    Codec, LazySnapshot, Metered, SnapshotReader, StateMachine,
     core::{Config, Replica},
-    memory::{MemoryUse, Overhead, Space},
+    memory::{MemoryUse, Overhead, Space, Usage},
     message::{ClientRequest, Output, Request},
     scheduler::{Action, Event, Now, Scheduler},
     single_node::SingleNode,
@@ -30,6 +30,14 @@ use crate::fixture::{Harness, write};
 
 /// The deadline of the [`SpyScheduler`]. No other timer is due at this time.
 const ALARM: Time = Time(12_345);
+
+/// The account of the [`Spy`].
+const USAGE: Usage = Usage {
+    data_bytes: 1,
+    overhead: Overhead { session_bytes: 2, pending_bytes: 3, cache_bytes: 4 },
+    freed_bytes: 5,
+    keeps_old_version: true,
+};
 
 thread_local! {
     static CALLS: RefCell<Vec<&'static str>> = RefCell::default();
@@ -103,6 +111,22 @@ impl StateMachine for Spy {
         false
     }
 
+    fn snapshot(&self) -> LazySnapshot {
+        unreachable!("a wrapper's snapshot has the serde encoding of the lower layer")
+    }
+
+    fn read_snapshot(_: &mut SnapshotReader<'_>) -> Option<Self> {
+        unreachable!("as for `snapshot`")
+    }
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl Metered for Spy {
+    fn usage(&self) -> Usage {
+        note_call("usage");
+        USAGE
+    }
+
     fn needed_space(&self, _: &Command) -> Space {
         note_call("needed_space");
         Space::None
@@ -113,33 +137,8 @@ impl StateMachine for Spy {
         0
     }
 
-    fn overhead(&self) -> Overhead {
-        note_call("overhead");
-        Overhead::default()
-    }
-
     fn is_urgent(_: &Command) -> bool {
         note_call("is_urgent");
-        true
-    }
-
-    fn checksum(&self) -> Option<u64> {
-        note_call("checksum");
-        Some(1)
-    }
-
-    fn take_freed_bytes(&mut self) -> u64 {
-        note_call("take_freed_bytes");
-        2
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        note_call("memory_bytes");
-        3
-    }
-
-    fn keeps_old_version(&self) -> bool {
-        note_call("keeps_old_version");
         true
     }
 
@@ -148,12 +147,9 @@ impl StateMachine for Spy {
         Some(Command::Forget(Vec::new()))
     }
 
-    fn snapshot(&self) -> LazySnapshot {
-        unreachable!("a wrapper's snapshot has the serde encoding of the lower layer")
-    }
-
-    fn read_snapshot(_: &mut SnapshotReader<'_>) -> Option<Self> {
-        unreachable!("as for `snapshot`")
+    fn checksum(&self) -> Option<u64> {
+        note_call("checksum");
+        Some(1)
     }
 }
 
@@ -222,7 +218,7 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     leader.call(None, Request::Headroom { disk: 0, memory: Some(memory) });
     leader.call(None, Request::Status);
     leader.call(None, Request::SendHashes);
-    assert_called(&["keeps_old_version", "shrink_command", "memory_bytes", "overhead", "checksum"]);
+    assert_called(&["usage", "shrink_command", "checksum"]);
 
     let put = write(1, kvpaxos::Command::Put(b("k"), b("v"))).to_bytes();
     leader.submit(None, client_command(put.clone()));
@@ -234,7 +230,7 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
         "Command",
     ]);
     leader.sync();
-    assert_called(&["apply", "Applied", "EntryApplied", "take_freed_bytes"]);
+    assert_called(&["apply", "Applied", "EntryApplied", "usage"]);
 
     leader.call(None, client_query(Query::Read(vec![b("k")]).to_bytes()));
     assert_called(&["validate_query", "allows_stale_read", "Query", "query", "Evaluated"]);
@@ -252,11 +248,9 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
 
 #[test]
 fn store_reports_what_the_lower_layer_says_of_its_state() {
-    let mut store = store();
+    let store = store();
     assert_eq!(store.checksum(), Some(1));
-    assert_eq!(store.take_freed_bytes(), 2);
-    assert_eq!(store.memory_bytes(), 3);
-    assert!(store.keeps_old_version());
+    assert_eq!(store.usage(), USAGE);
     assert!(Store::<Spy>::is_urgent(&Command::Forget(Vec::new()).into()));
     assert_eq!(store.shrink_command(0), Some(Command::Forget(Vec::new()).into()));
 }

@@ -15,7 +15,7 @@ use layer_simulations::{
         params::random_plan,
     },
 };
-use paxosrsm::{ClientId, Codec, SeqNum, StateMachine};
+use paxosrsm::{ClientId, Codec, Metered, SeqNum, StateMachine};
 use shardkv::{
     CloseRequest, MigratorCommand, ShardId, WriteRequest,
     layer::{ClosedRequests, RequestId},
@@ -51,21 +51,21 @@ impl MeasuredGroup {
             let decoded = Command::decode(&command.to_bytes()).expect("a valid command");
             self.store.apply(decoded);
         });
-        assert_close(self.store.memory_bytes(), self.heap_bytes);
+        assert_close(self.store.usage().memory_bytes(), self.heap_bytes);
     }
 
     /// Applies the commands for 1, 2 and so on until the state has grown much. Then checks a restart too.
     #[track_caller]
     fn fill(&mut self, mut commands: impl FnMut(u64) -> Vec<Command>) {
-        let goal = self.store.memory_bytes() + LARGE_STATE_BYTES;
+        let goal = self.store.usage().memory_bytes() + LARGE_STATE_BYTES;
         for number in 1..=50_000 {
             for command in commands(number) {
                 self.apply(command);
             }
-            if self.store.memory_bytes() >= goal {
+            if self.store.usage().memory_bytes() >= goal {
                 let mut restored = None;
                 let heap_bytes = heap_growth(&mut || restored = Some(restarted(&self.store)));
-                return assert_close(self.store.memory_bytes(), heap_bytes);
+                return assert_close(self.store.usage().memory_bytes(), heap_bytes);
             }
         }
         panic!("the commands leave nothing behind");

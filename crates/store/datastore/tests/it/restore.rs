@@ -129,7 +129,10 @@ fn leader_whose_state_lacks_the_end_lets_its_client_try_again() {
 
     step(&mut group, FIRST, RestoreStep::End);
     let result = group.query(Query::decode(&read.bytes).unwrap());
-    assert_matches!(leader.step(&group, Event::Evaluated(read, result)), Some(Action::Reject(_)));
+    assert_matches!(
+        leader.step(&group, Event::Evaluated(read, Query::IsClosed, result)),
+        Some(Action::Reject(_))
+    );
 }
 
 #[test]

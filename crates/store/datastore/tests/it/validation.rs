@@ -11,7 +11,7 @@ use datastore::{
 };
 use net::{Caller, Denied, Role};
 use paxosrsm::{
-    Codec,
+    Codec, Metered,
     RequestError::{Malformed, TooLarge},
     StateMachine,
     message::{ClientRequest, Reply, Request},

@@ -3,6 +3,7 @@
 //! The [`Harness`](super::Harness) prints nothing itself, because it does not see the commands that a
 //! test applies to a group.
 
+use shardkv::layer::Fate;
 use shardkv::{Command, MigratorCommand, layer::Phase};
 
 use crate::GroupMachine;
@@ -37,7 +38,7 @@ pub fn describe_group(machine: &impl GroupMachine) -> String {
         Phase::Outgoing { to, .. } => format!(", serves {shard} while {to} copies it"),
         Phase::Incoming { .. } => format!(", waits for {shard}"),
     });
-    let frozen = group.former().filter(|former| !former.copy.is_dropped);
+    let frozen = group.former().filter(|former| former.copy.fate() != Fate::Dropped);
     let frozen =
         frozen.map(|former| format!(", has frozen {} under {}", former.shard, former.config));
     format!("{} is at {}{}", group.gid(), group.map().num, owned.chain(frozen).collect::<String>())

@@ -25,7 +25,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use paxosrsm::Slot;
 use protocol::Gid;
-use shardkv::{ConfigNum, ShardId, layer::Phase};
+use shardkv::{
+    ConfigNum, ShardId,
+    layer::{Fate, Phase},
+};
 use shardmaster::ShardMap;
 use simulator::{CheckResult, ClusterView, CodeProbes, World};
 use table::Version;
@@ -89,10 +92,10 @@ impl MigrationChecker {
         check_continuous_service(gid, &before, &after, group.map())?;
 
         for (_, former) in group.former() {
-            if former.is_dropped {
-                probes.hit("migrated shard dropped");
-            } else if former.to == Gid::NONE {
-                probes.hit("frozen shard had no new owner");
+            match former.fate {
+                Fate::FrozenFor(_) => {}
+                Fate::Unassigned => probes.hit("frozen shard had no new owner"),
+                Fate::Dropped => probes.hit("migrated shard dropped"),
             }
         }
 
@@ -264,9 +267,9 @@ fn group_shards(upto: Slot, group: &dyn AnyGroup) -> GroupShards {
             _ => shards.serving.insert(shard),
         };
     }
-    for (shard, former) in group.former().filter(|(_, former)| !former.is_dropped) {
+    for (shard, former) in group.former().filter(|(_, former)| former.fate != Fate::Dropped) {
         shards.former.insert(shard);
-        if former.to == Gid::NONE {
+        if former.fate == Fate::Unassigned {
             shards.unassigned.insert(shard);
         }
     }

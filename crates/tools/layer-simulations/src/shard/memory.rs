@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use paxosrsm::{
-    Slot, StateMachine,
+    Metered, Slot, StateMachine,
     memory::{MemoryUse, Overhead},
     message::Request,
     state_machine::restore,
@@ -125,8 +125,8 @@ impl ShardedStore {
             return Ok(());
         }
         measured.applied = core.applied();
-        measured.bytes = machine.memory_bytes();
-        measured.overhead = machine.overhead();
+        measured.bytes = machine.usage().memory_bytes();
+        measured.overhead = machine.usage().overhead;
 
         // Every replica counts the same chunks, from its own start on. So the sum may be too high.
         let late_chunks = machine.group().map_or(0, |group| group.transfers().late_chunk_bytes);
@@ -178,12 +178,18 @@ fn check_restart(node: NodeId, machine: &Machine, meter: HeapMeter) -> CheckResu
 
     // The map takes about as much as an empty shard.
     let shards = 1 + group.owned().count() + group.former().count();
-    let reported = machine.memory_bytes();
+    let reported = machine.usage().memory_bytes();
+    let counted = group.usage().memory_bytes();
+    if counted != reported {
+        return Err(format!(
+            "restart: the running account of {node} says {reported} bytes, and a new count {counted}"
+        ));
+    }
     let allowed = HEAP_FACTOR * reported + shards as u64 * UNREPORTED_BYTES_PER_SHARD;
     if heap_bytes > allowed as i64 {
         return Err(format!(
             "restart: {node} reports {reported} bytes with {:?}, but would take {heap_bytes}",
-            machine.overhead()
+            machine.usage().overhead
         ));
     }
     Ok(())

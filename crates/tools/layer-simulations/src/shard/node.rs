@@ -6,8 +6,8 @@ mod scheduler;
 
 use bytes::Bytes;
 use paxosrsm::{
-    Codec, LazySnapshot, SnapshotReader, StateMachine,
-    memory::{Overhead, Space},
+    Codec, LazySnapshot, Metered, SnapshotReader, StateMachine,
+    memory::{Space, Usage},
     sessions::{self, Sessions},
     state_machine::Raw,
 };
@@ -94,7 +94,6 @@ fn query<M: StateMachine>(machine: &M, bytes: &Bytes) -> Raw {
     Raw(machine.query(decoded).to_bytes())
 }
 
-// Only the groups have limits of space, so the shardmaster keeps the defaults for those methods.
 impl StateMachine for Machine {
     type Command = Raw;
     type Response = Raw;
@@ -123,37 +122,10 @@ impl StateMachine for Machine {
         }
     }
 
-    fn needed_space(&self, Raw(bytes): &Raw) -> Space {
-        self.group().map_or(Space::None, |group| group.needed_space(bytes))
-    }
-
-    fn growth_bytes(&self, Raw(bytes): &Raw) -> usize {
-        self.group().map_or(0, |group| group.growth_bytes(bytes))
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.group().map_or(0, AnyGroup::memory_bytes)
-    }
-
-    fn overhead(&self) -> Overhead {
-        self.group().map(AnyGroup::overhead).unwrap_or_default()
-    }
-
-    fn shrink_command(&self, max_bytes: u64) -> Option<Raw> {
-        self.group()?.shrink_command(max_bytes)
-    }
-
     /// Neither machine has a query with the same bytes as a stale read of the other.
     fn allows_stale_read(Raw(bytes): &Raw) -> bool {
         Codec::decode(bytes).is_some_and(|query| Sessions::<ShardMaster>::allows_stale_read(&query))
             || Codec::decode(bytes).is_some_and(|query| <shardkv::Group>::allows_stale_read(&query))
-    }
-
-    fn take_freed_bytes(&mut self) -> u64 {
-        match self {
-            Self::Master(master) => master.take_freed_bytes(),
-            Self::Group { group, .. } => group.take_freed_bytes(),
-        }
     }
 
     fn snapshot(&self) -> LazySnapshot {
@@ -171,6 +143,25 @@ impl StateMachine for Machine {
         }
         let factory = FACTORIES.get(usize::from(tag))?;
         Some(Self::Group { layer: tag, group: (factory.read_snapshot)(input)? })
+    }
+}
+
+// Only the groups have limits of space, so the shardmaster keeps the defaults.
+impl Metered for Machine {
+    fn usage(&self) -> Usage {
+        self.group().map(AnyGroup::usage).unwrap_or_default()
+    }
+
+    fn needed_space(&self, Raw(bytes): &Raw) -> Space {
+        self.group().map_or(Space::None, |group| group.needed_space(bytes))
+    }
+
+    fn growth_bytes(&self, Raw(bytes): &Raw) -> usize {
+        self.group().map_or(0, |group| group.growth_bytes(bytes))
+    }
+
+    fn shrink_command(&self, max_bytes: u64) -> Option<Raw> {
+        self.group()?.shrink_command(max_bytes)
     }
 }
 

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use paxos::Slot;
 use paxosrsm::{Codec, Service as _, message::ClientRequest, sessions};
 use protocol::{Gid, NodeId};
+use shardkv::layer::Fate;
 use shardkv::{
     Command, ConfigNum, MigratorCommand, Query, QueryResult, Response, ShardId, WriteRequest,
     layer::{Phase, RequestId, ShardSessions},
@@ -518,10 +519,13 @@ fn group_view(group: &dyn AnyGroup) -> NodeView {
         };
         shards.push(shard_view(id, phase, to, table, sessions, attachment));
     }
-    for (id, Former { to, is_dropped, table, sessions, attachment, .. }) in group.former() {
-        if !is_dropped {
-            shards.push(shard_view(id, "frozen", Some(to), table, sessions, attachment));
-        }
+    for (id, Former { fate, table, sessions, attachment, .. }) in group.former() {
+        let to = match fate {
+            Fate::FrozenFor(to) => to,
+            Fate::Unassigned => Gid::NONE,
+            Fate::Dropped => continue,
+        };
+        shards.push(shard_view(id, "frozen", Some(to), table, sessions, attachment));
     }
     NodeView { state: vec![group.map().num.to_string()], shards, ..NodeView::default() }
 }

@@ -21,7 +21,6 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use lockmgr::{LockMode, LockSpec};
 use paxosrsm::{
-    Codec,
     scheduler::{Action, Pending},
     state_machine::fingerprint,
 };
@@ -33,6 +32,7 @@ use crate::{
     txn::{Access, ReadResult, TxnId},
     waiting::{
         Context, PROPOSAL_TIMEOUT, TxnScheduler,
+        blocked_reads::ReadKind,
         lock_queue::{Kind, Waiter},
     },
 };
@@ -119,7 +119,7 @@ impl TxnScheduler {
         // Commands are applied in order, so the last write is the only one to wait for.
         write.is_awaited = true;
         let writer = write.id;
-        self.hold_read(cx, read, writer);
+        self.hold_read(cx, read, ReadKind::GetsItsTurn, writer);
     }
 
     /// Wakes the locking reads that wait for `command`, if it is a write. Commands are applied in the order
@@ -154,13 +154,13 @@ impl TxnScheduler {
     pub(crate) fn committed_value(
         &self,
         cx: &Context<'_>,
-        read: &Pending,
+        read: &Query,
         blocker: TxnId,
     ) -> Option<QueryResult> {
         if !self.decisions.is_committing(blocker) {
             return None;
         }
-        let Query::ReadForUpdate { keys, .. } = Query::decode(&read.bytes)? else { return None };
+        let Query::ReadForUpdate { keys, .. } = read else { return None };
         let [key] = &keys[..] else { return None };
 
         // Only a `Set` holds the whole new value. After any other write, the read waits for the log.

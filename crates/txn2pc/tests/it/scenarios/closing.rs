@@ -8,7 +8,7 @@ use layer_simulations::{
     shard::{node::Machine, script::ShardedCluster},
     sim_cluster::scenario,
 };
-use paxosrsm::{Codec, StateMachine};
+use paxosrsm::{Codec, Metered};
 use txn2pc::{GlobalTxnStatus, Limits, Op};
 
 use super::outages::{silence, start, status, write, write_without_outcome};
@@ -25,7 +25,7 @@ fn read_much(cluster: &mut ShardedCluster, client: usize) {
 fn result_bytes(cluster: &ShardedCluster) -> u64 {
     let view = cluster.world.view();
     let leader = view.core(cluster.leader(1).expect("a leader")).expect("it runs");
-    leader.machine::<Machine>().expect("a state").overhead().cache_bytes
+    leader.machine::<Machine>().expect("a state").usage().overhead.cache_bytes
 }
 
 fn count_closes(cluster: &ShardedCluster) -> usize {

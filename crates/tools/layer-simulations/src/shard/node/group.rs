@@ -5,14 +5,12 @@ use std::{any::Any, cell::Cell, collections::BTreeSet, fmt::Debug};
 use bytes::Bytes;
 use paxosrsm::{
     Codec, LazySnapshot,
-    memory::{Overhead, Space},
+    memory::{Space, Usage},
 };
 use protocol::Gid;
 use shardkv::{
     Command, ConfigNum, MigratorCommand, ShardId,
-    layer::{
-        Attachment, FormerEntry, FormerShard, OwnedShard, Phase, RequestId, Shard, ShardSessions,
-    },
+    layer::{Attachment, Fate, FormerEntry, OwnedShard, Phase, RequestId, Shard, ShardSessions},
 };
 use shardmaster::{ExpiredClients, ShardMap};
 use table::Table;
@@ -27,10 +25,8 @@ pub trait AnyGroup: Debug + Send {
     fn query(&self, query: &Bytes) -> Raw;
     fn needed_space(&self, command: &Bytes) -> Space;
     fn growth_bytes(&self, command: &Bytes) -> usize;
-    fn memory_bytes(&self) -> u64;
-    fn overhead(&self) -> Overhead;
+    fn usage(&self) -> Usage;
     fn shrink_command(&self, max_bytes: u64) -> Option<Raw>;
-    fn take_freed_bytes(&mut self) -> u64;
     fn snapshot(&self) -> LazySnapshot;
 
     fn gid(&self) -> Gid;
@@ -52,12 +48,11 @@ pub struct Owned<'a> {
     pub attachment: &'a dyn Any,
 }
 
-/// A [`FormerShard`] of any layer.
+/// A [`FormerShard`](shardkv::layer::FormerShard) of any layer.
 pub struct Former<'a> {
     /// The configuration in which the group lost the shard.
     pub config: ConfigNum,
-    pub to: Gid,
-    pub is_dropped: bool,
+    pub fate: Fate,
     pub table: &'a Table,
     pub sessions: &'a ShardSessions<kvpaxos::Response>,
     pub attachment: &'a dyn Any,
@@ -173,11 +168,11 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
             }
             Some(Command::Migrator(MigratorCommand::Install { shard, config, .. })) => {
                 let is_late_chunk = self.needed_space(bytes) == Space::None;
-                let bytes_before = self.memory_bytes();
+                let bytes_before = self.usage().memory_bytes();
                 let response = self.apply_transfer(bytes, shard, config);
                 if is_late_chunk {
                     self.transfers.late_chunk_bytes +=
-                        self.memory_bytes().saturating_sub(bytes_before);
+                        self.usage().memory_bytes().saturating_sub(bytes_before);
                 }
                 response
             }
@@ -201,20 +196,12 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
         Codec::decode(bytes).map_or(0, |command| self.machine.growth_bytes(&command))
     }
 
-    fn memory_bytes(&self) -> u64 {
-        self.machine.memory_bytes()
-    }
-
-    fn overhead(&self) -> Overhead {
-        self.machine.overhead()
+    fn usage(&self) -> Usage {
+        self.machine.usage()
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Raw> {
         Some(Raw(self.machine.shrink_command(max_bytes)?.to_bytes()))
-    }
-
-    fn take_freed_bytes(&mut self) -> u64 {
-        self.machine.take_freed_bytes()
     }
 
     fn snapshot(&self) -> LazySnapshot {
@@ -243,11 +230,10 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
 
     fn former(&self) -> Box<dyn Iterator<Item = (ShardId, Former<'_>)> + '_> {
         Box::new(self.machine.group().former().map(|FormerEntry { shard: id, config, copy }| {
-            let FormerShard { to, is_dropped, ref shard } = *copy;
+            let shard = &copy.shard;
             let former = Former {
                 config,
-                to,
-                is_dropped,
+                fate: copy.fate(),
                 table: shard.table(),
                 sessions: shard.sessions(),
                 attachment: &shard.attachment,

@@ -42,8 +42,12 @@ impl<M: GroupMachine, S: Scheduler<Machine>> Scheduler<Machine> for Either<M, S>
         let event = match event {
             Event::Command(request, command) => Event::Command(request, decode(command)),
             Event::Query(request, query) => Event::Query(request, decode(query)),
-            Event::Applied(request, response) => Event::Applied(request, decode(response)),
-            Event::Evaluated(request, result) => Event::Evaluated(request, decode(result)),
+            Event::Applied(request, command, response) => {
+                Event::Applied(request, decode(command), decode(response))
+            }
+            Event::Evaluated(request, query, result) => {
+                Event::Evaluated(request, decode(query), decode(result))
+            }
             Event::Skipped(request) => Event::Skipped(request),
             Event::EntryApplied => Event::EntryApplied,
             Event::StartedLeading => Event::StartedLeading,

@@ -7,7 +7,7 @@ use paxosrsm::Codec;
 use simulator::observation::{Effect, Label, LockView, NodeView, Step, Tone, VoteView};
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Query, QueryResult, Response, TxnId,
-    commit::{StoredStatus, Vote},
+    commit::{Ending, StoredStatus, Vote},
     layer::{Outcome, ShardTxns, TxnStatus},
 };
 
@@ -136,16 +136,12 @@ impl LayerPresenter for Txn2pc {
     fn votes(&self, attachment: &dyn Any) -> Vec<VoteView> {
         let Some(txns) = attachment.downcast_ref::<ShardTxns>() else { return Vec::new() };
         let decided = txns.statuses.sessions().iter().filter_map(|(client, session)| {
-            let (seq, StoredStatus::Finished { outcome, participants, .. }) =
+            let (seq, StoredStatus::Finished { outcome, ending: Ending::Decided { .. }, .. }) =
                 session.responses().last()?
             else {
                 return None;
             };
             let state = if outcome.is_committed() { "committed" } else { "aborted" };
-            // A transaction within one group has no participants, and needs no votes.
-            if participants.is_empty() {
-                return None;
-            }
             Some((TxnId { client, seq: *seq }, state))
         });
 

@@ -6,30 +6,27 @@
 //! clients could not delete keys and shards could not move away, so the group would stay full.
 
 use paxosrsm::{
-    SeqNum,
-    memory::{Priority, Space},
+    Metered, SeqNum,
+    memory::{Priority, Space, Usage},
 };
 use table::Table;
 
-use super::Group;
 use crate::{
     attachment::Attachment,
     command::{Command, MigratorCommand, WriteRequest},
-    shard::Shard,
+    group::Group,
     transfer::TransferCursor,
 };
 
 /// The memory that a write takes if it is its client's first one in the shard, in bytes.
 const SESSION_BYTES: usize = 192;
 
-impl<A: Attachment> Group<A> {
-    /// Returns every copy of a shard that takes memory, whether or not it is served.
-    pub(crate) fn stored_shards(&self) -> impl Iterator<Item = &Shard<A>> {
-        let owned = self.owned.values().map(|owned| &owned.shard);
-        owned.chain(self.former.values().map(|former| &former.shard))
+impl<A: Attachment> Metered for Group<A> {
+    fn usage(&self) -> Usage {
+        self.account.usage(self.usage_of_shards())
     }
 
-    pub(crate) fn space_for(&self, command: &Command) -> Space {
+    fn needed_space(&self, command: &Command) -> Space {
         match command {
             Command::Write(request) => self.space_for_write(request),
             // A list of open requests is stored in each session.
@@ -61,6 +58,19 @@ impl<A: Attachment> Group<A> {
         }
     }
 
+    fn growth_bytes(&self, command: &Command) -> usize {
+        match command {
+            Command::Write(_) => SESSION_BYTES,
+            Command::Close(request) => {
+                // A higher layer may keep a second session of the client in each shard.
+                2 * request.shards.len() * request.closed.except.len() * size_of::<SeqNum>()
+            }
+            Command::Migrator(_) => 0,
+        }
+    }
+}
+
+impl<A: Attachment> Group<A> {
     fn space_for_write(&self, request: &WriteRequest) -> Space {
         // A write for another group must still get its `WrongGroup`, and a retry its response.
         let Some(shard) = request.key().and_then(|key| self.shard_for_key(key)) else {
@@ -91,16 +101,4 @@ impl<A: Attachment> Group<A> {
 #[must_use]
 pub fn fits_in_place(table: &Table, key: &[u8], len: usize) -> bool {
     table.get(key).is_some_and(|entry| len <= entry.value.len())
-}
-
-/// See [`StateMachine::growth_bytes`](paxosrsm::StateMachine::growth_bytes).
-pub(crate) fn growth_bytes(command: &Command) -> usize {
-    match command {
-        Command::Write(_) => SESSION_BYTES,
-        Command::Close(request) => {
-            // A higher layer may keep a second session of the client in each shard.
-            2 * request.shards.len() * request.closed.except.len() * size_of::<SeqNum>()
-        }
-        Command::Migrator(_) => 0,
-    }
 }

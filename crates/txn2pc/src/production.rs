@@ -1,0 +1,13 @@
+//! Bounds what transactions make a group keep. A first reading can skip all of it.
+//!
+//! | task | file |
+//! |---|---|
+//! | count the memory of intents and statuses | `account.rs` |
+//! | say which commands a full group refuses | `space.rs` |
+//! | discard the large results that are kept for retries | `results.rs` |
+
+#![deny(clippy::disallowed_methods)]
+
+mod account;
+pub(crate) mod results;
+mod space;
