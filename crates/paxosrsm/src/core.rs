@@ -149,11 +149,11 @@ impl<C: Consensus> Replica<C> {
             NotAdmitted::Cached(response) => self.reply_cached(responder, response, fx),
             // This error makes the client try another replica.
             NotAdmitted::NeedsNoLeader if is_busy => {
-                fx.reply_immediately(responder, RequestError::NotLeader(None))
+                fx.reply_immediately(responder, RequestError::NotLeader(None));
             }
             NotAdmitted::NeedsNoLeader => self.on_read_ready(now, responder, request.bytes, fx),
             NotAdmitted::NeedsLeader if self.is_leader() => {
-                fx.reply_immediately(responder, RequestError::Busy)
+                fx.reply_immediately(responder, RequestError::Busy);
             }
             NotAdmitted::NeedsLeader => self.forward_or_redirect(responder, request, fx),
         }
@@ -459,6 +459,7 @@ impl<C: Consensus> Replica<C> {
                 None => fx.reply_immediately(responder, RequestError::NotLeader(None)),
             },
             Request::Digest => self.on_digest_request(responder, fx),
+            Request::AskForSpace(bytes) => self.on_ask_for_space(responder, bytes, fx),
             other => {
                 self.on_request_without_result(now, responder.peer(), other, fx);
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));

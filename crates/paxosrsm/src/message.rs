@@ -86,6 +86,10 @@ pub enum Request<Q> {
         /// The node's memory, if it has a limit.
         memory: Option<MemoryUse>,
     },
+    /// Local: asks the leader to admit this many bytes of data, as it would a write. They will come in commands
+    /// that need [no space](crate::memory::Space::None). A refusal is that of a write.
+    #[serde(skip)]
+    AskForSpace(u64),
     /// Local: this machine's clock shows this time since 1970.
     #[serde(skip)]
     WallClock(Duration),
@@ -198,7 +202,7 @@ impl Immediate for PeerHashes {
 pub struct EntryHashes {
     /// The hash chain over all commands and their responses.
     pub responses: u64,
-    /// The [checksum](crate::StateMachine::checksum) of the state, if one was taken.
+    /// The [checksum](crate::Metered::checksum) of the state, if one was taken.
     pub state: Option<u64>,
 }
 
@@ -320,7 +324,7 @@ pub struct ReplicaStatus {
     pub commands: u64,
     /// The estimated size of the state, which counts toward the quota.
     pub state_bytes: u64,
-    /// The state machine's [estimate](crate::StateMachine::memory_bytes) of its memory.
+    /// The state machine's [estimate](crate::Metered::usage) of its memory.
     pub state_memory_bytes: u64,
     /// The parts of that memory that are not data.
     pub state_overhead: Overhead,

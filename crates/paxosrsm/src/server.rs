@@ -28,7 +28,7 @@ pub use wal::OpenError;
 use wal::{NodeStorage, directory::ClusterFile, snapshots::SnapshotStore};
 
 use crate::{
-    Metered, StateMachine,
+    Metered,
     consensus::{
         Consensus, Diverged, LeftBehind, Level, Membership, RequestError, Slot, Stop,
         UndecodableCommand,

@@ -6,7 +6,7 @@ use paxosrsm::ClientId;
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
-use crate::{production::account::Accounted, session::ClosedRequests};
+use crate::{production::accounted::Accounted, session::ClosedRequests};
 
 /// State of a higher layer that belongs to a shard and moves with it. `()` has none.
 pub trait Attachment:

@@ -182,6 +182,7 @@ impl Clerk {
             }
             Error(RequestError::TooLarge) => return self.refuse(pending, RefusalReason::TooLarge),
             Error(RequestError::NoSpace(node)) => {
+                self.open.note_refusal();
                 return self.refuse(pending, RefusalReason::NoSpace(node));
             }
             Error(RequestError::Malformed | RequestError::Refused(_)) => {

@@ -325,7 +325,7 @@ impl Client {
     }
 
     /// Caches `map` if it is newer than the cached map.
-    pub(crate) fn update_map(&self, map: ShardMap) {
+    pub fn update_map(&self, map: ShardMap) {
         self.shared.clerk().update_map(map);
     }
 

@@ -130,6 +130,28 @@ pub enum MigratorCommand {
     /// Stops serving all shards, unless the group has adopted this configuration. Sent after
     /// [`Outdated`](shardmaster::QueryResult::Outdated).
     StopIfBehind(ConfigNum),
+    /// Sets memory aside for the rest of an incoming shard, until the shard has arrived or is given up. A
+    /// larger reservation stays. Since cluster version 2.
+    Reserve {
+        /// The incoming shard.
+        shard: ShardId,
+        /// The configuration that assigned the shard to this group.
+        config: ConfigNum,
+        /// The size of the reservation.
+        bytes: u64,
+    },
+    /// A [`Freeze`](Self::Freeze) that is refused unless the [rest](Query::Rest) of the shard fits into what the
+    /// new owner has reserved. Since cluster version 2.
+    FreezeWithin {
+        /// The migrating shard.
+        shard: ShardId,
+        /// The configuration that reassigned the shard.
+        config: ConfigNum,
+        /// How far the copy has come.
+        from: TransferCursor,
+        /// The size of the reservation.
+        bytes: u64,
+    },
 }
 
 /// The result of a [`Command`].
@@ -189,6 +211,17 @@ pub enum Query {
     LocalStats,
     /// Returns the number of the highest [layer](crate::layer) that the group runs.
     TopLayer,
+    /// Measures what the copy of an outgoing shard lacks once it has the keys. Only nodes may send this.
+    Rest {
+        /// The migrating shard.
+        shard: ShardId,
+        /// The configuration that reassigned the shard.
+        config: ConfigNum,
+        /// How far the copy has come.
+        from: TransferCursor,
+    },
+    /// Returns the reservation for an incoming shard to the group's migrator.
+    Reserved(ShardId),
 }
 
 /// The result of a [`Query`].
@@ -219,6 +252,10 @@ pub enum QueryResult {
     Stats(GroupStats),
     /// The number of the highest layer.
     TopLayer(u8),
+    /// The bytes to reserve for the rest of a shard, or `None` if the copy cannot go on from its cursor.
+    Rest(Option<u64>),
+    /// The reserved bytes.
+    Reserved(u64),
 }
 
 /// The figures of one replica, for monitoring.

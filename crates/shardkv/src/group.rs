@@ -7,6 +7,7 @@
 
 mod lost;
 mod migration;
+mod production;
 mod queries;
 mod write;
 
@@ -27,7 +28,7 @@ use crate::{
 };
 
 /// The migration phase of an owned shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The shard is served and is not migrating.
     Serving,
@@ -56,7 +57,7 @@ impl Phase {
 }
 
 /// A shard that this group serves or is receiving.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnedShard<A = ()> {
     /// The migration phase.
     pub phase: Phase,

@@ -20,7 +20,7 @@ pub use crate::{
     command::LAYER,
     group::{Fate, FormerEntry, FormerShard, OwnedShard, Phase},
     hash_map::Map,
-    production::{account::Accounted, space::fits_in_place},
+    production::{accounted::Accounted, space::fits_in_place},
     session::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions},
     shard::{Shard, TableUpdate},
 };

@@ -25,6 +25,7 @@ mod pull;
 
 use std::time::Duration;
 
+use paxosrsm::ClusterVersion;
 use protocol::Time;
 use shardmaster::{
     ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, GroupReport, Members, ShardId,
@@ -40,7 +41,7 @@ use crate::{
     production::load::LoadMeter,
     task::{Call, CallId, GroupByOwner, Input, Task},
 };
-use pull::{PullId, PullStep, ShardPull};
+use pull::{CatchUp, PullId, PullStep, ShardPull};
 
 /// How often a migrator polls its group.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -96,6 +97,8 @@ pub enum MigratorRequest {
     LatestConfig,
     /// Reports the group's members, progress and load to the shardmaster.
     Report(GroupReport),
+    /// [Asks](paxosrsm::message::Request::AskForSpace) the local replica to admit this many bytes.
+    AskForSpace(u64),
 }
 
 /// The result of a [`MigratorRequest`].
@@ -115,6 +118,10 @@ pub enum MigratorReply {
     LatestConfig(ShardMap),
     /// The group must stop serving unless it has adopted this configuration.
     Outdated(ConfigNum),
+    /// The group has room for the bytes, and may use the commands of this cluster version.
+    Admitted(ClusterVersion),
+    /// The other group does not know the request, because it has not been upgraded.
+    Unsupported,
     /// No usable reply arrived in time. The request may have been applied.
     Timeout,
 }
@@ -183,6 +190,8 @@ pub struct Migrator {
     /// The time of the last poll that found work.
     busy_at: Time,
     pulls: Map<Source, ShardPull>,
+    /// It outlasts a pull, which ends at each failure.
+    catch_ups: Map<Source, CatchUp>,
     /// The latest configuration, fetched while incoming shards hold the group back. It has the
     /// present members of their old owners.
     latest_map: ShardMap,
@@ -389,6 +398,7 @@ impl Migrator {
         }
 
         self.give_up_lost_shards(&migrations, requests);
+        self.forget_catch_ups(&migrations);
         for incoming in &migrations.incoming {
             self.start_pull(incoming, requests);
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use net::{Addr, RunningNode};
 use paxosrsm::{
-    Builder, ConsensusEngine, Members, Metered, Service, StateMachine,
+    Builder, ClusterVersion, ConsensusEngine, Members, Metered, Service,
     message::{ClientRequest, Reply, Request},
     server::{OpenError, ReplicaHandle, RunningReplica, into_result},
 };
@@ -81,10 +81,10 @@ pub async fn open_wrapped<E: ConsensusEngine, M: Metered>(
     );
 
     let mut contexts = Vec::new();
-    for RunningReplica { group: gid, handle, notifications, seed, .. } in replicas {
+    for RunningReplica { group: gid, handle, notifications, seed, identity, .. } in replicas {
         let connections = Connections::from_parts(other_groups.clone(), master_connections.clone());
         let client = Client::new(connections, seed);
-        let replica = Arc::new(Local::<E>(handle));
+        let replica = Arc::new(Local::<E> { handle, identity });
         let context = ReplicaContext::new(gid, client, replica);
         node.tasks.spawn(context.clone().run_migrator());
         contexts.push((context, notifications));
@@ -93,18 +93,21 @@ pub async fn open_wrapped<E: ConsensusEngine, M: Metered>(
 }
 
 /// A replica in this process.
-struct Local<E: ConsensusEngine>(ReplicaHandle<E>);
+struct Local<E: ConsensusEngine> {
+    handle: ReplicaHandle<E>,
+    identity: net::Identity,
+}
 
 impl<E: ConsensusEngine> LocalReplica for Local<E> {
     fn leadership(&self) -> BoxFuture<'_, Option<Members>> {
         Box::pin(async move {
-            let Ok(Reply::Status(status)) = self.0.request(None, Request::Status).await else {
+            let Ok(Reply::Status(status)) = self.handle.request(None, Request::Status).await else {
                 return None;
             };
             if status.replica.consensus.leader != Some(status.replica.me) {
                 return None;
             }
-            match self.0.request(None, Request::Members).await {
+            match self.handle.request(None, Request::Members).await {
                 Ok(Reply::Members(members)) => Some(members),
                 _ => None,
             }
@@ -113,9 +116,22 @@ impl<E: ConsensusEngine> LocalReplica for Local<E> {
 
     fn call(&self, request: ClientRequest, timeout: Duration) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
-            let call = self.0.request(None, Request::Client(request));
+            let call = self.handle.request(None, Request::Client(request));
             let Ok(Ok(reply)) = tokio::time::timeout(timeout, call).await else { return None };
             into_result(reply).ok().map(|done| done.bytes)
         })
+    }
+
+    fn admits(&self, bytes: u64) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            matches!(
+                self.handle.request(None, Request::AskForSpace(bytes)).await,
+                Ok(Reply::Done(_))
+            )
+        })
+    }
+
+    fn version(&self) -> ClusterVersion {
+        self.identity.version()
     }
 }

@@ -91,7 +91,7 @@ impl ClosedRequests {
         self.below = self.below.max(other.below);
     }
 
-    fn first_incomplete(&self) -> SeqNum {
+    pub(crate) fn first_incomplete(&self) -> SeqNum {
         self.except.first().copied().unwrap_or(self.below)
     }
 }

@@ -23,6 +23,9 @@ pub struct Shard<A = ()> {
     pub(crate) changes: ChangeTracker,
     #[serde(skip)]
     pub(crate) op_count: OpCounter,
+    /// Only an incoming shard has any, and they are stored with its phase.
+    #[serde(skip)]
+    pub(crate) reserved_bytes: u64,
 }
 
 impl<A: Attachment> Shard<A> {
@@ -58,6 +61,10 @@ impl<A: Attachment> Shard<A> {
             TableUpdate::DiscardHistory(version) => self.table.discard_history(version),
             TableUpdate::TrimHistory(max_bytes) => return self.table.trim_history(max_bytes),
             TableUpdate::SkipTo(version) => self.table.skip_to(version),
+            TableUpdate::RestartCopy if self.changes.since.is_some() => {
+                self.changes.start(self.last_version());
+            }
+            TableUpdate::RestartCopy => {}
         }
         0
     }
@@ -101,6 +108,8 @@ pub enum TableUpdate {
     TrimHistory(usize),
     /// See [`Table::skip_to`].
     SkipTo(Version),
+    /// Forgets which keys of an outgoing shard have changed. Its new owner has to start over.
+    RestartCopy,
 }
 
 /// The keys written or deleted since the shard began to migrate. The default tracks nothing.
@@ -113,7 +122,7 @@ pub(crate) struct ChangeTracker {
     changed: OrdMap<Version, Bytes>,
     /// The deleted keys, with the version of their deletion.
     #[serde(deserialize_with = "table::read_collection::<_, (Bytes, Version), _>")]
-    deleted: OrdMap<Bytes, Version>,
+    pub(crate) deleted: OrdMap<Bytes, Version>,
     /// The memory of the entries of both maps.
     pub(crate) bytes: usize,
 }

@@ -4,7 +4,7 @@
 
 use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
-    LazySnapshot,
+    ClusterVersion, LazySnapshot,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
     state_machine::{InvalidRequest, read_serde},
@@ -49,7 +49,11 @@ impl<A: Attachment> StateMachine for Group<A> {
             Query::Overview => QueryResult::Overview(self.overview()),
             Query::LocalMap => QueryResult::Map(Box::new(self.map().clone())),
             Query::LocalStats => QueryResult::Stats(self.stats()),
+            Query::Reserved(shard) => QueryResult::Reserved(self.reserved_bytes(shard)),
             Query::TopLayer => QueryResult::TopLayer(self.top_layer),
+            Query::Rest { shard, config, from } => {
+                QueryResult::Rest(self.rest_bytes(shard, config, &from))
+            }
         }
     }
 
@@ -69,7 +73,12 @@ impl<A: Attachment> StateMachine for Group<A> {
             }
             Command::Migrator(command) => {
                 caller.require(Role::Node)?;
-                if caller.node.is_none() || !matches!(command, MigratorCommand::Freeze { .. }) {
+                let is_known_freeze = match command {
+                    MigratorCommand::Freeze { .. } => true,
+                    MigratorCommand::FreezeWithin { .. } => caller.version >= ClusterVersion::V2,
+                    _ => false,
+                };
+                if caller.node.is_none() || !is_known_freeze {
                     return Err(Malformed.into());
                 }
             }
@@ -81,8 +90,11 @@ impl<A: Attachment> StateMachine for Group<A> {
         match query {
             Query::Get(_) | Query::Overview | Query::TopLayer => Ok(()),
             Query::LocalMap | Query::LocalStats => Ok(()),
-            Query::Chunk { .. } if caller.node.is_some() => Ok(()),
-            Query::Chunk { .. } | Query::PendingMigrations => Err(Malformed.into()),
+            Query::Chunk { .. } | Query::Rest { .. } if caller.node.is_some() => Ok(()),
+            Query::Chunk { .. }
+            | Query::Rest { .. }
+            | Query::Reserved(_)
+            | Query::PendingMigrations => Err(Malformed.into()),
         }
     }
 

@@ -197,7 +197,7 @@ impl<A: Attachment> Shard<A> {
     }
 
     /// Returns the version after which the shard's changes are tracked.
-    fn tracked_since(&self) -> Version {
+    pub(crate) fn tracked_since(&self) -> Version {
         // Without a change tracker, there are no changes to send after the keys.
         self.changes.since.unwrap_or(self.last_version())
     }

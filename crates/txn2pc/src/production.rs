@@ -2,12 +2,12 @@
 //!
 //! | task | file |
 //! |---|---|
-//! | count the memory of intents and statuses | `account.rs` |
+//! | count the memory of intents and statuses | `account.rs`, `../commit/statuses/production.rs` |
 //! | say which commands a full group refuses | `space.rs` |
 //! | discard the large results that are kept for retries | `results.rs` |
 
 #![deny(clippy::disallowed_methods)]
 
 mod account;
-pub(crate) mod results;
+mod results;
 mod space;

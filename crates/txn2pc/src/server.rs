@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::BoxFuture;
 use net::Addr;
-use paxosrsm::{Builder, Codec, ConsensusEngine, Metered, StateMachine, server::OpenError};
+use paxosrsm::{Builder, Codec, ConsensusEngine, Metered, server::OpenError};
 use protocol::NodeId;
 use shardkv::{
     Gid,

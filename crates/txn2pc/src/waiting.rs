@@ -119,13 +119,13 @@ impl Scheduler<Participant> for TxnScheduler {
         match event {
             Event::Command(request, command) => self.on_command(cx, request, command),
             Event::Applied(request, command, response) => {
-                self.on_applied(cx, request, command, response)
+                self.on_applied(cx, request, command, response);
             }
             Event::Query(request, Query::ReadForUpdate { id, start, keys }) => {
                 self.on_locking_read(cx, request, id, start, &keys);
             }
             Event::Evaluated(request, query, result) => {
-                self.on_evaluated(cx, request, query, result)
+                self.on_evaluated(cx, request, query, result);
             }
             event => self.pass_down(cx, event),
         }

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::{fmt, iter, mem};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use protocol::{Log, Lsn};
 use redb::{BackendError, Database, ReadableTable, StorageBackend, TableDefinition};
 use wal::{Disk, DiskFile, storage::OpenedLog};

@@ -34,7 +34,8 @@ pub enum Space {
     /// The command adds only [`Overhead`]. It is refused when that has used up this priority's share of the
     /// reserve of memory.
     Reserve(Priority),
-    /// The command adds nothing, or frees more than it adds. It is never refused.
+    /// The command adds nothing, frees more than it adds, or has had its space
+    /// [admitted](crate::message::Request::AskForSpace) before. It is never refused.
     None,
 }
 
@@ -105,6 +106,8 @@ impl Sub for Overhead {
 pub struct Usage {
     /// An estimate of the memory of the data, which clients can delete.
     pub data_bytes: u64,
+    /// The memory that is set aside for data which has yet to arrive, and cannot be refused then.
+    pub reserved_bytes: u64,
     /// An estimate of all other memory. It alone uses up the reserve, so it must include all that commands
     /// take from there.
     pub overhead: Overhead,
@@ -120,7 +123,7 @@ impl Usage {
     /// Returns all memory that counts toward the limit.
     #[must_use]
     pub fn memory_bytes(self) -> u64 {
-        self.data_bytes + self.overhead.total_bytes()
+        self.data_bytes + self.reserved_bytes + self.overhead.total_bytes()
     }
 }
 
@@ -136,6 +139,7 @@ impl Add for Usage {
     fn add(self, other: Self) -> Self {
         Self {
             data_bytes: self.data_bytes + other.data_bytes,
+            reserved_bytes: self.reserved_bytes + other.reserved_bytes,
             overhead: self.overhead + other.overhead,
             freed_bytes: self.freed_bytes + other.freed_bytes,
             keeps_old_version: self.keeps_old_version || other.keeps_old_version,

@@ -221,6 +221,7 @@ fn replica_messages_match_golden_bytes() {
             | Request::SendHashes
             | Request::JobDone(_)
             | Request::Headroom { .. }
+            | Request::AskForSpace(_)
             | Request::WallClock(_),
     );
 

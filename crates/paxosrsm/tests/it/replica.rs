@@ -4,7 +4,7 @@ use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Codec, Metered, RequestError, SeqNum, Slot, StateMachine,
+    ClientId, Codec, Metered, RequestError, SeqNum, Slot,
     conformance::CommandRecorder,
     consensus::{Consensus, Stop},
     core::{Config, Replica},

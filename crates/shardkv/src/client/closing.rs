@@ -7,9 +7,10 @@
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use protocol::Time;
 
 use super::Client;
-use crate::{clerk::Clerk, command::CloseRequest};
+use crate::{Error, clerk::Clerk, command::CloseRequest, session::ClosedRequests};
 
 /// How long a [`CloseRequest`] is retried. It outlasts a change of leader, and hardly delays an exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,10 +54,18 @@ impl Client {
             for CloseRequest { client, closed, shards } in requests {
                 for shards in self.group_by_owner(&shards) {
                     let part = CloseRequest { client, closed: closed.clone(), shards };
-                    calls.push(self.request(part, deadline));
+                    calls.push(self.send_close(part, deadline));
                 }
             }
             join_all(calls).await;
         })
+    }
+
+    /// A full group may lack the room for a list of open requests, but it always closes those before the first.
+    async fn send_close(&self, request: CloseRequest, deadline: Time) {
+        if let Err(Error::NoSpace(_)) = self.request(request.clone(), deadline).await {
+            let closed = ClosedRequests::below(request.closed.first_incomplete());
+            let _ = self.request(CloseRequest { closed, ..request }, deadline).await;
+        }
     }
 }

@@ -28,8 +28,7 @@ const KEYS_FREED_PER_STEP: usize = 1000;
 
 impl<A: Attachment> Group<A> {
     pub(crate) fn apply_migrator(&mut self, command: MigratorCommand) -> Response {
-        self.account.count_again();
-        match command {
+        let response = match command {
             MigratorCommand::Reconfigure(map) => self.reconfigure(*map),
             MigratorCommand::Freeze { shard, config } => self.freeze_shard(shard, config),
             MigratorCommand::Install { chunk, .. } if chunk.top_layer != self.top_layer => {
@@ -49,7 +48,13 @@ impl<A: Attachment> Group<A> {
             MigratorCommand::ExpireClients(expired) => self.expire_clients(expired),
             MigratorCommand::StartEmpty { shard, config } => self.start_empty(shard, config),
             MigratorCommand::StopIfBehind(config) => self.stop_if_behind(config),
-        }
+            MigratorCommand::Reserve { shard, config, bytes } => self.reserve(shard, config, bytes),
+            MigratorCommand::FreezeWithin { shard, config, from, bytes } => {
+                self.freeze_within(shard, config, &from, bytes)
+            }
+        };
+        self.settle_account();
+        response
     }
 
     /// Adopts `map` as the group's configuration, if that is safe now.
@@ -158,7 +163,7 @@ impl<A: Attachment> Group<A> {
     /// - `Refused`: this group has no copy to hand over under `config`, and nothing has changed.
     ///
     /// Once the copy is dropped, nobody waits for the answer, which may be `Ok` or `Refused`.
-    fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
+    pub(super) fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;
         }

@@ -9,6 +9,7 @@ use crate::{
         FrozenCopy, GroupOverview, GroupStats, IncomingShard, PendingMigrations, QueryResult,
     },
     hash_map::Map,
+    shard::Shard,
     transfer::{TransferChunk, TransferCursor},
 };
 
@@ -38,28 +39,33 @@ impl<A: Attachment> Group<A> {
             return QueryResult::ConfigNotReached;
         }
 
-        let frozen =
-            self.former.get(&(shard, config)).filter(|former| former.fate() != Fate::Dropped);
-        let copy = if let Some(frozen) = frozen {
-            &frozen.shard
-        } else if let Some(owned) = self.owned.get(&shard)
-            && let Phase::Outgoing { config: expected_config, .. } = owned.phase
-            && expected_config == config
-        {
-            &owned.shard
-        } else if self.has_skipped(shard, config) {
-            return QueryResult::Skipped;
-        } else {
-            return QueryResult::NoSuchShard;
+        let Some((copy, is_frozen)) = self.offered_copy(shard, config) else {
+            let has_skipped = self.has_skipped(shard, config);
+            return if has_skipped { QueryResult::Skipped } else { QueryResult::NoSuchShard };
         };
 
-        let is_frozen = frozen.is_some();
         let chunk = copy.chunk(from, is_frozen, self.max_chunk_bytes);
         QueryResult::Chunk(TransferChunk {
             expired: self.expired,
             top_layer: self.top_layer,
             ..chunk
         })
+    }
+
+    /// Returns the copy of `shard` that this group offers to its owner under `config`, and whether it is frozen.
+    pub(super) fn offered_copy(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+    ) -> Option<(&Shard<A>, bool)> {
+        if let Some(former) = self.former.get(&(shard, config))
+            && former.fate() != Fate::Dropped
+        {
+            return Some((&former.shard, true));
+        }
+        let owned = self.owned.get(&shard)?;
+        let Phase::Outgoing { config: expected_config, .. } = owned.phase else { return None };
+        (expected_config == config).then_some((&owned.shard, false))
     }
 
     /// Returns the work that the group's migrator has to do.

@@ -1,5 +1,7 @@
 //! The steps of pulling one shard: fetch and install its chunks, freeze it, and fetch and install the rest.
 
+mod production;
+
 use protocol::Time;
 use shardmaster::GroupMembers;
 
@@ -11,10 +13,8 @@ use crate::{
     transfer::{TransferChunk, TransferCursor},
 };
 
-/// After the keys, the migrator copies the changes made meanwhile. After this many chunks of
-/// changes it freezes the shard regardless, so that fast writers cannot prolong the migration
-/// forever.
-const MAX_CATCH_UP_CHUNKS: u32 = 16;
+pub(super) use production::CatchUp;
+use production::{Room, RoomStep};
 
 /// Identifies one attempt to pull a shard. Replies to an earlier attempt are ignored.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,7 +33,7 @@ pub(super) struct ShardPull {
     /// A chunk that arrived while the previous one was still being installed.
     prefetched: Option<TransferChunk>,
     is_installing: bool,
-    catch_up_chunks: u32,
+    room: Room,
 }
 
 /// The step of a pull that a request performs.
@@ -47,6 +47,8 @@ pub(super) enum PullStep {
         should_freeze: bool,
     },
     Freeze,
+    /// A step that makes sure that this group has room for the shard.
+    Room(RoomStep),
 }
 
 impl Migrator {
@@ -68,7 +70,7 @@ impl Migrator {
             cursor: incoming.cursor.clone(),
             prefetched: None,
             is_installing: false,
-            catch_up_chunks: 0,
+            room: Room::default(),
         };
         self.pulls.insert(source, pull);
         self.fetch(source, requests);
@@ -89,7 +91,7 @@ impl Migrator {
 
         match (step, reply) {
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Chunk(chunk))) => {
-                self.on_fetched(source, chunk, requests);
+                self.admit_chunk(source, chunk, requests);
             }
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Skipped)) => {
                 let abandon =
@@ -104,8 +106,9 @@ impl Migrator {
                 self.on_installed(now, source, next, should_freeze, requests);
             }
             (PullStep::Freeze, MigratorReply::Response(Response::Ok)) => {
-                self.fetch(source, requests);
+                self.on_frozen(source, requests);
             }
+            (PullStep::Room(step), reply) => self.on_room_reply(source, step, reply, requests),
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::NoSuchShard)) => {
                 self.pulls.swap_remove(&source);
                 self.without_copy.insert(source, ());
@@ -120,12 +123,9 @@ impl Migrator {
     /// Asks the old owner for the chunk at the pull's cursor.
     fn fetch(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get(&source) else { return };
-        let pull_id = PullId { source, attempt: pull.attempt };
-        let from = pull.cursor.clone();
-        let query = Query::Chunk { shard: source.shard, config: source.config, from };
-        let request =
-            MigratorRequest::RemoteQuery { gid: source.gid, members: pull.members.clone(), query };
-        self.send(Purpose::Pull(pull_id, PullStep::Fetch), request, requests);
+        let query =
+            Query::Chunk { shard: source.shard, config: source.config, from: pull.cursor.clone() };
+        self.query_old_owner(source, PullStep::Fetch, query, requests);
     }
 
     fn on_fetched(&mut self, source: Source, chunk: TransferChunk, requests: &mut Requests) {
@@ -145,14 +145,12 @@ impl Migrator {
 
         // The old owner has nothing more to send until it has frozen the shard.
         if chunk.items.is_empty() && next == from {
-            self.freeze_old_owner(source, requests);
+            self.freeze_if_rest_fits(source, requests);
             return;
         }
 
-        if matches!(next, TransferCursor::Changes { .. }) {
-            pull.catch_up_chunks += 1;
-        }
-        let should_freeze = chunk.is_caught_up || pull.catch_up_chunks == MAX_CATCH_UP_CHUNKS;
+        // Fast writers must not prolong the migration forever, so the copy need not have caught up.
+        let should_freeze = self.catch_ups.entry(source).or_default().ends_round(&chunk);
         pull.cursor = next.clone();
         pull.is_installing = true;
 
@@ -181,21 +179,47 @@ impl Migrator {
             self.pulls.swap_remove(&source);
             self.poll_now(now);
         } else if should_freeze {
-            self.freeze_old_owner(source, requests);
+            self.freeze_if_rest_fits(source, requests);
         } else {
             self.install_next(source, requests);
         }
     }
 
-    fn freeze_old_owner(&mut self, source: Source, requests: &mut Requests) {
+    fn query_old_owner(
+        &mut self,
+        source: Source,
+        step: PullStep,
+        query: Query,
+        requests: &mut Requests,
+    ) {
+        let request = |members| MigratorRequest::RemoteQuery { gid: source.gid, members, query };
+        self.take_step(source, step, request, requests);
+    }
+
+    fn command_old_owner(
+        &mut self,
+        source: Source,
+        step: PullStep,
+        command: MigratorCommand,
+        requests: &mut Requests,
+    ) {
+        let command = Command::Migrator(command);
+        let request =
+            |members| MigratorRequest::RemoteCommand { gid: source.gid, members, command };
+        self.take_step(source, step, request, requests);
+    }
+
+    /// Sends the `request` of a pull's next step. It gets the old owner's replicas.
+    fn take_step(
+        &mut self,
+        source: Source,
+        step: PullStep,
+        request: impl FnOnce(GroupMembers) -> MigratorRequest,
+        requests: &mut Requests,
+    ) {
         let Some(pull) = self.pulls.get(&source) else { return };
         let pull_id = PullId { source, attempt: pull.attempt };
-        let freeze = MigratorCommand::Freeze { shard: source.shard, config: source.config };
-        let request = MigratorRequest::RemoteCommand {
-            gid: source.gid,
-            members: pull.members.clone(),
-            command: Command::Migrator(freeze),
-        };
-        self.send(Purpose::Pull(pull_id, PullStep::Freeze), request, requests);
+        let request = request(pull.members.clone());
+        self.send(Purpose::Pull(pull_id, step), request, requests);
     }
 }

@@ -6,25 +6,13 @@ use paxosrsm::memory::{Overhead, Usage};
 use serde::{Deserialize, Serialize};
 use table::History;
 
-use crate::{attachment::Attachment, group::Group, shard::Shard};
-
-/// What a group needs to know of an [`Attachment`] in order to stay within its limit of memory.
-pub trait Accounted {
-    /// Returns an estimate of all its memory. It is called for every write, and must be fast.
-    fn overhead(&self) -> Overhead;
-}
-
-impl Accounted for () {
-    fn overhead(&self) -> Overhead {
-        Overhead::default()
-    }
-}
+use crate::{attachment::Attachment, shard::Shard};
 
 /// A running sum of a group's memory. Adding up 256 shards after each log entry would slow writes down.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Account {
-    /// See [`Group::take_history_growth`].
-    history_growth: usize,
+    /// See [`Group::take_history_growth`](crate::Group::take_history_growth).
+    pub(super) history_growth: usize,
     /// The sum over all shards. It is empty until the shards have been counted.
     #[serde(skip)]
     of_shards: OnceLock<Usage>,
@@ -85,7 +73,7 @@ impl Account {
 }
 
 impl<A: Attachment> Shard<A> {
-    fn usage(&self) -> Usage {
+    pub(super) fn usage(&self) -> Usage {
         let history_bytes = self.table.history().map_or(0, History::memory_bytes);
         let own = Overhead {
             session_bytes: self.sessions.memory_bytes() as u64,
@@ -94,27 +82,9 @@ impl<A: Attachment> Shard<A> {
         };
         Usage {
             data_bytes: (self.table.memory_bytes() - history_bytes) as u64,
+            reserved_bytes: self.reserved_bytes,
             overhead: own + self.attachment.overhead(),
             ..Usage::default()
         }
-    }
-}
-
-impl<A: Attachment> Group<A> {
-    /// Returns the usage of every copy of a shard, whether or not it is served.
-    pub(super) fn usage_of_shards(&self) -> impl Iterator<Item = Usage> {
-        let owned = self.owned().map(|(_, owned)| owned.shard.usage());
-        owned.chain(self.former().map(|former| former.copy.shard.usage()))
-    }
-
-    /// Adds to [`Usage::freed_bytes`] what a higher layer has freed in another way than by deleting keys.
-    pub fn count_freed(&mut self, bytes: usize) {
-        self.account.count_freed(bytes as u64);
-    }
-
-    /// Returns the bytes that updates have added to the tables' [histories](History) since the last
-    /// call. A layer that starts a history must bound it.
-    pub fn take_history_growth(&mut self) -> usize {
-        std::mem::take(&mut self.account.history_growth)
     }
 }

@@ -9,11 +9,12 @@ use paxosrsm::{
     Metered, SeqNum,
     memory::{Priority, Space, Usage},
 };
+use shardmaster::ShardId;
 use table::Table;
 
 use crate::{
     attachment::Attachment,
-    command::{Command, MigratorCommand, WriteRequest},
+    command::{CloseRequest, Command, MigratorCommand, WriteRequest},
     group::Group,
     transfer::TransferCursor,
 };
@@ -30,8 +31,12 @@ impl<A: Attachment> Metered for Group<A> {
         match command {
             Command::Write(request) => self.space_for_write(request),
             // A list of open requests is stored in each session.
-            Command::Close(request) if !request.closed.except.is_empty() => {
+            Command::Close(request) if list_bytes(request) > self.closable_bytes(request) => {
                 Space::Reserve(Priority::Finish)
+            }
+            // Such a chunk can only shrink or discard the copy, which may be what fills the group.
+            Command::Migrator(MigratorCommand::Install { chunk, .. }) if !chunk.adds_data() => {
+                Space::None
             }
             // Refusing these chunks blocks no key, because the old owner still serves the shard. In the
             // rare case that a copy starts over after the freeze, the shard waits for space.
@@ -41,14 +46,17 @@ impl<A: Attachment> Metered for Group<A> {
                 ..
             }) => Space::Headroom,
             // The later chunks may follow the freeze, when nobody serves the shard and neither copy can
-            // shrink. Refusing them could stop the shard for good, and the old owner's limit bounds them.
-            Command::Migrator(MigratorCommand::Install { .. }) => Space::None,
+            // shrink. Only the migrator can tell, so it asks for their space before it sends these commands.
+            Command::Migrator(
+                MigratorCommand::Install { .. } | MigratorCommand::Reserve { .. },
+            ) => Space::None,
             // A full group must still hand over shards and free space.
             Command::Close(_)
             | Command::Migrator(
                 MigratorCommand::Reconfigure(_)
                 | MigratorCommand::ExpireClients(_)
                 | MigratorCommand::Freeze { .. }
+                | MigratorCommand::FreezeWithin { .. }
                 | MigratorCommand::Drop { .. }
                 | MigratorCommand::FreeDropped { .. }
                 | MigratorCommand::Abandon { .. }
@@ -61,16 +69,45 @@ impl<A: Attachment> Metered for Group<A> {
     fn growth_bytes(&self, command: &Command) -> usize {
         match command {
             Command::Write(_) => SESSION_BYTES,
-            Command::Close(request) => {
-                // A higher layer may keep a second session of the client in each shard.
-                2 * request.shards.len() * request.closed.except.len() * size_of::<SeqNum>()
-            }
+            Command::Close(request) => list_bytes(request),
             Command::Migrator(_) => 0,
         }
     }
 }
 
+/// Returns the most memory that the list of open requests can take.
+fn list_bytes(request: &CloseRequest) -> usize {
+    // A higher layer may keep a second session of the client in each shard.
+    2 * request.shards.len() * request.closed.except.len() * size_of::<SeqNum>()
+}
+
 impl<A: Attachment> Group<A> {
+    /// Returns the usage of every copy of a shard, whether or not it is served.
+    fn usage_of_shards(&self) -> impl Iterator<Item = Usage> {
+        let owned = self.owned().map(|(_, owned)| owned.shard.usage());
+        owned.chain(self.former().map(|former| former.copy.shard.usage()))
+    }
+
+    /// Adds to [`Usage::freed_bytes`] what a higher layer has freed in another way than by deleting keys.
+    pub fn count_freed(&mut self, bytes: usize) {
+        self.account.count_freed(bytes as u64);
+    }
+
+    /// Returns the bytes that updates have added to the tables' [histories](table::History) since the last
+    /// call. A layer that starts a history must bound it.
+    pub fn take_history_growth(&mut self) -> usize {
+        std::mem::take(&mut self.account.history_growth)
+    }
+
+    fn closable_bytes(&self, CloseRequest { client, closed, shards }: &CloseRequest) -> usize {
+        let served = shards.iter().filter_map(|shard| self.serving(*shard));
+        let bytes = served.map(|shard| {
+            shard.sessions.closable_bytes(*client, closed)
+                + shard.attachment.closable_bytes(*client, closed)
+        });
+        bytes.sum()
+    }
+
     fn space_for_write(&self, request: &WriteRequest) -> Space {
         // A write for another group must still get its `WrongGroup`, and a retry its response.
         let Some(shard) = request.key().and_then(|key| self.shard_for_key(key)) else {
@@ -101,4 +138,19 @@ impl<A: Attachment> Group<A> {
 #[must_use]
 pub fn fits_in_place(table: &Table, key: &[u8], len: usize) -> bool {
     table.get(key).is_some_and(|entry| len <= entry.value.len())
+}
+
+impl<A: Attachment> Group<A> {
+    /// Returns whether `shard` is served here while it moves away. Each deleted key is then noted for its new
+    /// owner, which takes more memory than a small key frees.
+    #[must_use]
+    pub fn tracks_deletions(&self, shard: ShardId) -> bool {
+        self.serving(shard).is_some_and(|shard| shard.changes.since.is_some())
+    }
+
+    /// Returns whether most keys of an outgoing `shard` have been deleted since its copy began.
+    #[must_use]
+    pub fn has_stale_copy(&self, shard: ShardId) -> bool {
+        self.serving(shard).is_some_and(|shard| shard.changes.deleted.len() > shard.table.len())
+    }
 }

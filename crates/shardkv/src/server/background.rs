@@ -12,10 +12,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use paxosrsm::{Codec, Members, message::ClientRequest};
+use paxosrsm::{ClusterVersion, Codec, Members, message::ClientRequest};
 use shardmaster::{ConfigNum, Gid};
 
 use crate::{
+    Error,
     client::{Client, Runner},
     command::{Command, Query, QueryResult, Response},
     migrator::{Migrator, MigratorReply, MigratorRequest},
@@ -28,6 +29,12 @@ pub trait LocalReplica: Send + Sync {
 
     /// Sends a request to the replica. Returns `None` if it fails or takes longer than `timeout`.
     fn call(&self, request: ClientRequest, timeout: Duration) -> BoxFuture<'_, Option<Bytes>>;
+
+    /// Returns whether the replica [admits](paxosrsm::message::Request::AskForSpace) this many bytes.
+    fn admits(&self, bytes: u64) -> BoxFuture<'_, bool>;
+
+    /// Returns the cluster version of the replica's node.
+    fn version(&self) -> ClusterVersion;
 }
 
 /// What the background tasks of one replica share, also those of higher layers.
@@ -95,12 +102,12 @@ impl ReplicaContext {
             }
             MigratorRequest::RemoteQuery { gid, members, query } => {
                 let reply = environment.call_group(gid, &members, encode_query(&query), timeout);
-                MigratorReply::QueryResult(Codec::decode(&reply.await.ok()?)?)
+                remote_reply(reply.await, MigratorReply::QueryResult)?
             }
             MigratorRequest::RemoteCommand { gid, members, command } => {
                 let reply =
                     environment.call_group(gid, &members, encode_command(&command), timeout);
-                MigratorReply::Response(Codec::decode(&reply.await.ok()?)?)
+                remote_reply(reply.await, MigratorReply::Response)?
             }
             MigratorRequest::NextConfig { gid, current, identity, membership } => {
                 let query = shardmaster::Query::NextConfig { gid, current, identity, membership };
@@ -111,6 +118,10 @@ impl ReplicaContext {
             }
             MigratorRequest::LatestConfig => {
                 self.query_master(shardmaster::Query::Map(None)).await?
+            }
+            MigratorRequest::AskForSpace(bytes) => {
+                let is_admitted = self.replica.admits(bytes).await;
+                is_admitted.then(|| MigratorReply::Admitted(self.replica.version()))?
             }
             MigratorRequest::Report(report) => {
                 let report = shardmaster::Command::Report(report);
@@ -147,6 +158,18 @@ impl ReplicaContext {
 
     fn timeout(&self) -> Duration {
         self.client.limits().migrator_timeout
+    }
+}
+
+/// Decodes the reply of another group.
+fn remote_reply<T: Codec>(
+    reply: Result<Bytes, Error>,
+    wrap: fn(T) -> MigratorReply,
+) -> Option<MigratorReply> {
+    match reply {
+        Ok(bytes) => T::decode(&bytes).map(wrap),
+        Err(Error::Malformed) => Some(MigratorReply::Unsupported),
+        Err(_) => None,
     }
 }
 

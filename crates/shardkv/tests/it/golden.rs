@@ -99,6 +99,13 @@ fn commands() -> Vec<Command> {
             closed: closed(),
             shards: vec![shard],
         }),
+        Command::Migrator(MigratorCommand::Reserve { shard, config, bytes: 900 }),
+        Command::Migrator(MigratorCommand::FreezeWithin {
+            shard,
+            config,
+            from: TransferCursor::Start,
+            bytes: 900,
+        }),
     ]
 }
 
@@ -131,6 +138,8 @@ fn all_queries() -> Vec<Query> {
         Query::LocalMap,
         Query::LocalStats,
         Query::TopLayer,
+        Query::Rest { shard: ShardId(1), config: ConfigNum(300), from: TransferCursor::Start },
+        Query::Reserved(ShardId(1)),
     ]
 }
 
@@ -171,6 +180,8 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::Map(Box::default()),
         QueryResult::Stats(stats),
         QueryResult::TopLayer(2),
+        QueryResult::Rest(Some(900)),
+        QueryResult::Reserved(900),
     ]
 }
 
@@ -188,6 +199,8 @@ fn check_commands(golden: &mut Golden) {
         "stop if behind" => Command::Migrator(MigratorCommand::StopIfBehind(_)),
         "drop" => Command::Migrator(MigratorCommand::Drop { .. }),
         "free dropped" => Command::Migrator(MigratorCommand::FreeDropped { .. }),
+        "reserve" => Command::Migrator(MigratorCommand::Reserve { .. }),
+        "freeze within" => Command::Migrator(MigratorCommand::FreezeWithin { .. }),
     );
     add_messages(golden, &commands(), variants);
 
@@ -215,6 +228,8 @@ fn check_queries(golden: &mut Golden) {
         "query local map" => Query::LocalMap,
         "query local stats" => Query::LocalStats,
         "query top layer" => Query::TopLayer,
+        "query rest" => Query::Rest { .. },
+        "query reserved" => Query::Reserved(_),
     );
     add_messages(golden, &all_queries(), variants);
 
@@ -231,6 +246,8 @@ fn check_queries(golden: &mut Golden) {
         "result map" => QueryResult::Map(_),
         "result stats" => QueryResult::Stats(_),
         "result top layer" => QueryResult::TopLayer(_),
+        "result rest" => QueryResult::Rest(_),
+        "result reserved" => QueryResult::Reserved(_),
     );
     add_messages(golden, &query_results(), variants);
 }
@@ -278,6 +295,23 @@ fn encodings_match_golden_bytes() {
         );
         golden.add(name, &snapshot);
     }
+
+    // The old owner's log refuses a freeze by the size of the rest, so that figure is a format too.
+    golden.section("the rest of a shard, and a group with a reservation");
+    let mut harness = mid_migration();
+    let IncomingShard { shard, config, .. } = pending_migrations(harness.group(2)).incoming[0];
+    let from = TransferCursor::Changes { last_change: Version(2), last_in_history: Version(0) };
+    write(harness.group(1), id(301, 1), put("2 changed", "v"));
+    golden.add(
+        "rest",
+        &paxosrsm::Codec::to_bytes(&harness.group(1).query(Query::Rest { shard, config, from })),
+    );
+    harness.group(2).apply(Command::Migrator(MigratorCommand::Reserve {
+        shard,
+        config,
+        bytes: 900,
+    }));
+    golden.add("reserved", &harness.group(2).snapshot().into_bytes());
     golden.finish();
 }
 

@@ -17,6 +17,7 @@ mod transfer;
 mod handover;
 mod layer;
 mod lost_groups;
+mod reservations;
 
 // The clerk
 mod clerk;

@@ -3,7 +3,7 @@
 use std::{assert_matches, collections::BTreeMap};
 
 use layer_simulations::direct::{IDENTITY, members};
-use protocol::Time;
+use protocol::{ClusterVersion, Time};
 use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
 use shardkv::task::{CallId, Task};
@@ -89,10 +89,20 @@ fn install(from: TransferCursor, chunk: &TransferChunk) -> MigratorRequest {
     }))
 }
 
-fn freeze() -> MigratorRequest {
-    let freeze =
-        Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
-    MigratorRequest::RemoteCommand { gid: Gid(1), members: members(1), command: freeze }
+/// Answers the requests that make room for the shard, and returns the id of the freeze that follows.
+#[track_caller]
+fn make_room(migrator: &mut Migrator, requests: Requests) -> CallId {
+    let (mut id, mut request) = only(requests);
+    let rest = MigratorReply::QueryResult(QueryResult::Rest(Some(0)));
+    for reply in [rest, MigratorReply::Admitted(ClusterVersion::V2), ok()] {
+        (id, request) = only(migrator.on_reply(NOW, id, reply));
+    }
+    assert_matches!(
+        request,
+        MigratorRequest::RemoteCommand { gid: Gid(1), command: Command::Migrator(MigratorCommand::FreezeWithin { from, .. }), .. }
+            if from == caught_up_chunk().next
+    );
+    id
 }
 
 /// Returns a chunk that holds all keys of the shard.
@@ -205,8 +215,8 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(caught_up_chunk())));
     assert_eq!(request, install(TransferCursor::Start, &caught_up_chunk()));
 
-    let (id, request) = only(migrator.on_reply(NOW, id, ok()));
-    assert_eq!(request, freeze());
+    let requests = migrator.on_reply(NOW, id, ok());
+    let id = make_room(&mut migrator, requests);
 
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, fetch(caught_up_chunk().next));
@@ -242,8 +252,8 @@ fn next_chunk_is_prefetched_during_install() {
     assert!(early.is_empty(), "installs are sequential: {early:?}");
     let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
     assert_eq!(request, install(midway(), &caught_up_chunk()));
-    let (_, request) = only(migrator.on_reply(NOW, last, ok()));
-    assert_eq!(request, freeze());
+    let requests = migrator.on_reply(NOW, last, ok());
+    make_room(&mut migrator, requests);
 }
 
 #[test]
@@ -286,8 +296,8 @@ fn old_owner_without_changes_is_frozen_immediately() {
     let (id, request) = only(fetches(poll(&mut migrator, &waiting_for(vec![caught_up]))));
     assert_eq!(request, fetch(caught_up_chunk().next));
     let empty = TransferChunk { items: Vec::new(), ..caught_up_chunk() };
-    let (_, request) = only(migrator.on_reply(NOW, id, chunk_reply(empty)));
-    assert_eq!(request, freeze());
+    let requests = migrator.on_reply(NOW, id, chunk_reply(empty));
+    make_room(&mut migrator, requests);
 }
 
 /// The pull resumes from the cursor stored in the group, whichever step failed.

@@ -79,7 +79,7 @@ impl<'a> State<'a> {
     fn new(scenario: Scenario<'a>) -> Self {
         let mut state = Self {
             scenario,
-            harness: Harness::new(scenario.shards, &[1]),
+            harness: with_plain_freezes(Harness::new(scenario.shards, &[1])),
             sent: BTreeMap::new(),
             latest: Vec::new(),
             acknowledged: BTreeSet::new(),
@@ -310,7 +310,10 @@ fn search(scenario: Scenario<'_>, depth: usize) {
 
 /// Searches without a depth limit, from a store in which all groups have joined.
 fn search_joined(scenario: Scenario<'_>) {
-    let harness = Harness::new(scenario.shards, &(1..=scenario.groups).collect::<Vec<_>>());
+    let harness = with_plain_freezes(Harness::new(
+        scenario.shards,
+        &(1..=scenario.groups).collect::<Vec<_>>(),
+    ));
     search_from(State { harness, ..State::new(scenario) }, usize::MAX);
 }
 
@@ -422,4 +425,9 @@ fn invariants_hold_while_changes_overtake_migrations() {
             }
         }
     });
+}
+
+/// A `FreezeWithin` is either a `Freeze` or nothing, and the model loses any message. So it would add only states.
+fn with_plain_freezes(harness: Harness) -> Harness {
+    Harness { version: paxosrsm::ClusterVersion::V1, ..harness }
 }

@@ -70,7 +70,7 @@ impl ScriptRunner {
     }
 }
 
-/// Describes a request and its reply. Returns `None` for routine polling.
+/// Describes a request and its reply. Returns `None` for routine polling, and for the steps that make room.
 fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply) -> Option<String> {
     let items = |count| if count == 1 { "1 item".into() } else { format!("{count} items") };
     Some(match (request, reply) {
@@ -83,7 +83,7 @@ fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply)
         (
             MigratorRequest::RemoteCommand {
                 gid,
-                command: Command::Migrator(MigratorCommand::Freeze { shard, .. }),
+                command: Command::Migrator(MigratorCommand::FreezeWithin { shard, .. }),
                 ..
             },
             MigratorReply::Response(Response::Ok),
@@ -100,6 +100,7 @@ fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply)
                         chunk.next
                     )
                 }
+                Command::Migrator(MigratorCommand::Reserve { .. }) => return None,
                 Command::Migrator(MigratorCommand::Drop { shard, .. }) => format!("drops {shard}"),
                 Command::Migrator(MigratorCommand::FreeDropped { shard, .. }) => {
                     format!("frees {shard}")
@@ -117,6 +118,9 @@ fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply)
             format!("reports that it has installed {}", report.installed)
         }
         (MigratorRequest::LocalQuery(_) | MigratorRequest::Report(_), _) => return None,
+        (_, MigratorReply::Admitted(_) | MigratorReply::QueryResult(QueryResult::Rest(_))) => {
+            return None;
+        }
         other => format!("{other:?}"),
     })
 }

@@ -29,11 +29,12 @@ use shardkv::ShardId;
 use crate::{registry::GroupId, tolerance::Tolerance};
 pub(crate) use group::count_up;
 pub use group::{GroupStatus, check_quorum, is_leader};
+pub(crate) use sharded::describe_working_keys;
 pub use sharded::{ShardCounts, of_sharded};
 pub use stopping::{StopObstacle, check_stop};
 pub use transactions::{OldestPrepared, stuck_transactions};
 pub(crate) use whole_store::Inspection;
-pub(crate) use wording::{describe_grace_period, describe_working_keys};
+pub(crate) use wording::describe_grace_period;
 pub use wording::{describe_overhead, out_of_space};
 
 /// Nodes, each with its status or the error from requesting it.

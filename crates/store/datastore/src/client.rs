@@ -3,6 +3,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod backup;
+mod delete;
 mod expiry;
 mod restore;
 mod scan;
@@ -11,10 +12,12 @@ pub(crate) mod watch;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
+use protocol::Time;
 use shardkv::{ShardId, layer::Request};
 
 use crate::{Command, Connections, Error, KeyRange, Response, Version, request::ShardCommand};
 pub use backup::Backup;
+pub use delete::DELETE_REFUSED_HINT;
 pub use restore::{Restore, RestoreError, RestoreRefusal};
 
 /// The pause before shards that were not where they were expected are asked for again.
@@ -128,13 +131,24 @@ async fn ask_owners<R: Request>(
     client: &shardkv::Client,
     shards: Vec<ShardId>,
     request: impl Fn(Vec<ShardId>) -> R,
-    mut on_reply: impl FnMut(&[ShardId], R::Reply) -> Option<Vec<ShardId>>,
+    on_reply: impl FnMut(&[ShardId], R::Reply) -> Option<Vec<ShardId>>,
+) -> Result<(), Error> {
+    let send = |shards, deadline| client.request(request(shards), deadline);
+    ask_owners_with(client, shards, send, on_reply).await
+}
+
+/// Like [`ask_owners`], with a function that sends the request for some shards until a deadline.
+async fn ask_owners_with<Reply, F: Future<Output = Result<Option<Reply>, Error>>>(
+    client: &shardkv::Client,
+    shards: Vec<ShardId>,
+    send: impl Fn(Vec<ShardId>, Time) -> F,
+    mut on_reply: impl FnMut(&[ShardId], Reply) -> Option<Vec<ShardId>>,
 ) -> Result<(), Error> {
     let deadline = client.deadline();
     let mut sets = client.group_by_owner(&shards);
     loop {
-        let send = |set: &Vec<_>| client.request(request(set.clone()), deadline);
-        let replies = try_join_all(sets.iter().map(send)).await?;
+        let calls: Vec<F> = sets.iter().map(|set| send(set.clone(), deadline)).collect();
+        let replies = try_join_all(calls).await?;
 
         // Unserved shards stay apart from others, so that their next reply is a `WrongGroup`,
         // from which the clerk learns the owner.

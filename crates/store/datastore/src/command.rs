@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shardkv::{ShardId, WrongGroup, impl_layer_codec};
 use shardmaster::limits::MAX_SHARDS;
-use table::{Page, Scan, Timestamp, Version};
+use table::{MAX_KEY, Page, Scan, Timestamp, Version};
 use txn2pc::TxnId;
 
 use crate::{
@@ -38,9 +38,29 @@ pub enum Command {
     DeleteExpired(Vec<Bytes>),
     /// A step of a restore. Since cluster version 2.
     Restore(RestoreCommand),
+    /// Deletes keys that have not changed since they were listed. Since cluster version 2.
+    DeleteListed(DeleteListed),
     /// A command of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Command),
+}
+
+/// The most keys in one [`DeleteListed`].
+pub const MAX_LISTED_KEYS: usize = 1024;
+
+/// Deletes those of some keys that still have the listed version, and are not locked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteListed {
+    /// The keys and their versions.
+    pub keys: Vec<(Bytes, Version)>,
+    /// Whether the copies of outgoing shards start over, so that the deletions need not be noted for them.
+    pub restarts_copies: bool,
+}
+
+impl DeleteListed {
+    fn is_within_limits(&self) -> bool {
+        self.keys.len() <= MAX_LISTED_KEYS && self.keys.iter().all(|(key, _)| key.len() <= MAX_KEY)
+    }
 }
 
 /// The result of a [`Command`].
@@ -62,6 +82,13 @@ pub enum Response {
     Paused,
     /// The marks of those of a restore's shards that this group serves.
     Marks(Vec<(ShardId, RestoreMark)>),
+    /// What a deletion of listed keys has left.
+    Left {
+        /// The keys that have changed or are locked.
+        keys: Vec<Bytes>,
+        /// The shards that this group does not serve.
+        unserved: Vec<ShardId>,
+    },
     /// The response to a command of a lower layer.
     #[serde(skip)]
     Txn2pc(txn2pc::Response),
@@ -119,6 +146,7 @@ impl Command {
             Self::StartWatch(shards) => is_shard_list(shards),
             Self::SkipVersions(shards, to) => is_shard_list(shards) && *to < Version::SKIP_LIMIT,
             Self::Restore(command) => is_shard_list(&command.shards) && command.has_valid_puts(),
+            Self::DeleteListed(command) => command.is_within_limits(),
             Self::Tick(_) | Self::DeleteExpired(_) | Self::Shrink(_) => true,
             Self::Backup(_) | Self::Txn2pc(_) => true,
         }

@@ -56,7 +56,7 @@ pub mod watch;
 
 pub use backup::{BackupError, BackupSummary};
 pub use client::{
-    Backup, Client, Limits, Restore, RestoreError, RestoreRefusal,
+    Backup, Client, DELETE_REFUSED_HINT, Limits, Restore, RestoreError, RestoreRefusal,
     watch::{Watch, WatchError},
 };
 pub use command::{Command, LAYER, Query, QueryResult, Response};
@@ -72,7 +72,8 @@ pub use txn2pc::Connections;
 /// What only tests and tools need: the leader's scheduler, and the steps of a backup and of a restore.
 pub mod internals {
     pub use crate::backup::{BackupDriver, BackupFailed, BackupRequest};
-    pub use crate::request::{ShardCommand, ShardQuery};
+    pub use crate::command::{DeleteListed, MAX_LISTED_KEYS};
+    pub use crate::request::{DeleteRequest, ShardCommand, ShardQuery};
     pub use crate::restore::{MAX_KEYS_PER_WRITE, RestoreCommand, RestoreStep};
     pub use crate::store::Lower;
     pub use crate::store::backup::{

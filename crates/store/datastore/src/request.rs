@@ -43,6 +43,49 @@ impl Request for ShardCommand {
     }
 }
 
+/// A [`Command::DeleteListed`], which is idempotent although its reply is not.
+#[derive(Clone, Debug)]
+pub struct DeleteRequest {
+    command: ShardCommand,
+    may_have_applied: bool,
+}
+
+impl DeleteRequest {
+    /// Creates a request that has not been sent.
+    #[must_use]
+    pub fn new(command: ShardCommand) -> Self {
+        Self { command, may_have_applied: false }
+    }
+}
+
+impl Request for DeleteRequest {
+    type Reply = Response;
+
+    fn route(&self) -> Route {
+        self.command.route()
+    }
+
+    fn is_command(&self) -> bool {
+        true
+    }
+
+    fn next_attempt(&mut self, open: &OpenRequests) -> Option<Bytes> {
+        self.command.next_attempt(open)
+    }
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(ReplyKind, Response)> {
+        let (kind, response) = self.command.on_reply(bytes)?;
+        // A key may have been deleted and written again. The clerk turns a refusal into an unknown outcome.
+        let is_in_doubt = self.may_have_applied
+            && matches!(&response, Response::Left { keys, unserved } if !keys.is_empty() || !unserved.is_empty());
+        Some((if is_in_doubt { ReplyKind::Refused } else { kind }, response))
+    }
+
+    fn on_unknown_outcome(&mut self) {
+        self.may_have_applied = true;
+    }
+}
+
 /// A query for the presumed owner of some shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardQuery {

@@ -7,6 +7,7 @@
 #![deny(clippy::disallowed_methods)]
 
 pub(crate) mod backup;
+mod delete;
 pub(crate) mod expiry;
 pub(crate) mod restore;
 mod scan;
@@ -92,6 +93,7 @@ impl<P: Lower> StateMachine for Store<P> {
                 Response::Ok
             }
             Command::Restore(command) => self.apply_restore(command),
+            Command::DeleteListed(command) => self.delete_listed(command),
             Command::Txn2pc(command) => self.pass_down(command).into(),
         };
         self.trim_histories();
@@ -114,11 +116,12 @@ impl<P: Lower> StateMachine for Store<P> {
         }
     }
 
-    /// Clients may list and watch, and administrators may back up and restore. The other commands come
+    /// Clients may list, delete and watch, and administrators may back up and restore. The other commands come
     /// only from the leader itself.
     fn validate_command(caller: Caller, command: &Command) -> Result<(), InvalidRequest> {
         match command {
             Command::StartWatch(_) => {}
+            Command::DeleteListed(_) => require_version(caller, ClusterVersion::V2)?,
             Command::SkipVersions(..) | Command::Backup(_) => caller.require(Role::Admin)?,
             Command::Restore(_) => {
                 require_version(caller, ClusterVersion::V2)?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use bytes::Bytes;
 use cluster::backup::Put;
 use datastore::{Entry, Expect, Expiry, KeyRange, Projection, Scan, Version};
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt, future::try_join_all, stream};
 use net::{Addr, Identity, NodeAddrs};
 use paxosrsm::Codec;
 use protocol::NodeId;
@@ -26,8 +26,8 @@ const HAS_NO_KEYS: &str = "use `synod lock`, or give the address of a store";
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of keys that a deletion by prefix collects before it deletes them.
 const DELETE_BATCH_KEYS: usize = 100_000;
-/// The number of clients that delete a batch concurrently.
-const DELETE_CLIENTS: usize = 32;
+/// The number of single deletes that run concurrently.
+const CONCURRENT_DELETES: usize = 32;
 
 /// Receives the keys of a scan, page by page.
 type OnPage<'a> = &'a mut dyn FnMut(Vec<(Bytes, Entry)>) -> Result<(), CliError>;
@@ -268,9 +268,12 @@ pub(crate) async fn delete_prefix(
         CliError::new(Exit::Unknown, format!("a request failed ({error}); {hint}"))
     };
 
+    // A client of an unsharded store sends one request at a time. In a sharded store each client would leave a
+    // session in each shard, which is larger than a small key.
     let first_seed = u64::from(std::process::id());
     let store = store_addr.connect(first_seed)?;
-    let seeds = (first_seed..).take(DELETE_CLIENTS);
+    let count = if matches!(store, Connections::Shard(_)) { 1 } else { CONCURRENT_DELETES };
+    let seeds = (first_seed..).take(count);
     let mut clients: Vec<_> =
         seeds.map(|seed| store_addr.client_over(&store, seed, timeout)).collect();
 
@@ -279,7 +282,7 @@ pub(crate) async fn delete_prefix(
     loop {
         let mut keys = Vec::new();
         let mut collect = |page: Vec<(Bytes, Entry)>| {
-            keys.extend(page.into_iter().map(|(key, _)| key));
+            keys.extend(page.into_iter().map(|(key, entry)| (key, entry.version)));
             Ok(())
         };
         let scan =
@@ -290,10 +293,13 @@ pub(crate) async fn delete_prefix(
             Err(error) => return Err(incomplete(error)),
         };
 
-        let shares = keys.chunks(keys.len() / DELETE_CLIENTS + 1).zip(&mut clients);
-        let counts = try_join_all(shares.map(|(keys, client)| client.delete_each(keys))).await;
+        let shares = keys.chunks(keys.len() / count + 1).zip(&mut clients);
+        let counts = try_join_all(shares.map(|(keys, client)| client.delete_listed(keys))).await;
         deleted += counts.map_err(incomplete)?.iter().sum::<u64>();
-        let Some(next) = next else { return Ok(deleted) };
+        let Some(next) = next else {
+            clients[0].drain().await;
+            return Ok(deleted);
+        };
         range.start = next;
     }
 }
@@ -539,13 +545,23 @@ impl Client {
         })
     }
 
-    /// Deletes keys one by one. Returns how many existed.
-    async fn delete_each(&mut self, keys: &[Bytes]) -> Result<u64, CliError> {
-        let mut deleted = 0;
-        for key in keys {
-            if self.delete(key.clone()).await? {
-                deleted += 1;
+    /// Deletes keys that were listed with these versions, and returns how many are gone.
+    async fn delete_listed(&mut self, keys: &[(Bytes, Version)]) -> Result<u64, CliError> {
+        let Kind::Shard(client) = &self.kind else {
+            let mut deleted = 0;
+            for (key, _) in keys {
+                deleted += u64::from(self.delete(key.clone()).await?);
             }
+            return Ok(deleted);
+        };
+
+        let left = client.delete_listed(keys.to_vec()).await?;
+        let mut deleted = (keys.len() - left.len()) as u64;
+        let mut deletes = stream::iter(left)
+            .map(|key| client.shardkv().delete(key))
+            .buffer_unordered(CONCURRENT_DELETES);
+        while let Some(existed) = deletes.next().await {
+            deleted += u64::from(existed?);
         }
         Ok(deleted)
     }
@@ -555,7 +571,14 @@ impl Client {
         Ok(match &mut self.kind {
             Kind::Kv(client) => client.delete(key).await?,
             Kind::Pb(client) => client.delete(key).await?,
-            Kind::Shard(client) => client.shardkv().delete(key).await?,
+            Kind::Shard(client) => client.shardkv().delete(key).await.map_err(|error| {
+                let has_no_space = matches!(error, datastore::Error::NoSpace(_));
+                let mut error = CliError::from(error);
+                if has_no_space {
+                    error.message += &format!("; {}", datastore::DELETE_REFUSED_HINT);
+                }
+                error
+            })?,
         })
     }
 }

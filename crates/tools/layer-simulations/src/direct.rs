@@ -15,7 +15,7 @@ pub mod txn_model;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use paxosrsm::Service;
+use paxosrsm::{ClusterVersion, Service};
 use protocol::NodeId;
 use shardkv::{
     Gid, Response,
@@ -50,6 +50,7 @@ pub struct Harness<M> {
     pub groups: BTreeMap<Gid, M>,
     /// What the migrators of these groups report, in place of [`IDENTITY`] and membership 0.
     pub members: BTreeMap<Gid, Members>,
+    pub version: ClusterVersion,
 }
 
 /// Returns the replicas of a group, for example nodes 11, 12 and 13 for group 1.
@@ -80,7 +81,12 @@ impl<M: GroupMachine> Harness<M> {
 
     pub fn with_scheme(scheme: Scheme, shards: u16, gids: &[u32]) -> Self {
         let master = ShardMaster::new(scheme, shards);
-        let mut harness = Self { master, groups: BTreeMap::new(), members: BTreeMap::new() };
+        let mut harness = Self {
+            master,
+            groups: BTreeMap::new(),
+            members: BTreeMap::new(),
+            version: ClusterVersion::NEWEST,
+        };
         if !gids.is_empty() {
             let owners: Vec<_> =
                 gids.iter().copied().map(Gid).cycle().take(shards.into()).collect();
@@ -163,6 +169,7 @@ impl<M: GroupMachine> Harness<M> {
             MigratorRequest::LatestConfig => {
                 MigratorReply::LatestConfig(self.master.latest().clone())
             }
+            MigratorRequest::AskForSpace(_) => MigratorReply::Admitted(self.version),
             MigratorRequest::Report(report) => {
                 self.master.apply(Command::Report(report));
                 MigratorReply::Response(Response::Ok)

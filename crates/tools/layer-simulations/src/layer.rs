@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use paxosrsm::{Codec, Metered, StateMachine};
+use paxosrsm::{Codec, Metered};
 use protocol::Gid;
 use shardkv::{Group, layer::Attachment};
 

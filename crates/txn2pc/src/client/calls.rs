@@ -66,7 +66,11 @@ impl Client {
     }
 
     async fn send(&self, request: ShardRequest) -> RequestResult {
-        to_request_result(self.request(request).await)
+        let result = self.request(request).await;
+        if let Err(Error::NoSpace(node)) = result {
+            *self.shared.unfinished.refusal.lock() = Some((node, self.now()));
+        }
+        to_request_result(result)
     }
 
     /// Sends a request of a coordinator whose caller waits until `deadline`.

@@ -72,6 +72,8 @@ impl Client {
         let mut statuses = match self.request_alone(request).await {
             Ok(ShardReply::Response(Response::TxnStatus(statuses))) => statuses.into_iter(),
             Ok(_) => Vec::new().into_iter(),
+            // An abort that finds no room must not keep the other decisions from releasing their locks.
+            Err(Error::NoSpace(_)) if callers.len() > 1 => Vec::new().into_iter(),
             Err(error) => {
                 for caller in callers {
                     let _ = caller.sender.send(Err(error.clone()));

@@ -23,7 +23,7 @@ use std::{
 
 use futures_util::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
-use protocol::Time;
+use protocol::{NodeId, Time};
 use shardkv::{
     ShardId,
     layer::{OpenRequest, Runner},
@@ -43,6 +43,9 @@ use crate::{
 
 /// The longest time that [`Client::drain`] waits.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a group counts as unable to end transactions after it has refused to.
+const REFUSAL_TIME: Duration = Duration::from_secs(1);
 
 /// An open id under which no shard has been asked to vote. Dropping it closes the id.
 pub(super) struct UnusedId {
@@ -84,14 +87,25 @@ pub(super) struct Unfinished {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// The finished transactions whose callers got [`Error::OutcomeUnknown`].
     unknown: Mutex<BTreeMap<TxnId, OpenRequest>>,
+    /// The node that has last refused to record an abort or a forced vote, and when.
+    pub(super) refusal: Mutex<Option<(NodeId, Time)>>,
 }
 
 impl Client {
-    /// Refuses a new transaction if too many are unfinished and one of its `shards` does not answer.
+    /// Refuses a new transaction if too many are unfinished, and it may not end either. That is so if one of its `shards`
+    /// does not answer, or it spans groups while one of them is too full to record aborts.
     pub(super) async fn admit(&self, shards: &[ShardId], deadline: Time) -> Result<(), Error> {
         let count = self.shared.unfinished.count.load(Relaxed);
         if count < self.shared.limits.max_unfinished {
             return Ok(());
+        }
+
+        let refusal = *self.shared.unfinished.refusal.lock();
+        if let Some((node, time)) = refusal
+            && self.now().since(time) < REFUSAL_TIME
+            && self.store.group_by_owner(shards).len() > 1
+        {
+            return Err(shardkv::Error::NoSpace(node).into());
         }
 
         let replies =

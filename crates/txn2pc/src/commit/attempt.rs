@@ -83,10 +83,14 @@ impl TxnAttempt {
         let participants = self.participants.clone();
         // If the decision is known, the new resolver only delivers it. Counting the votes again could
         // fail, because the shard whose vote has decided the transaction may be down.
-        let resolver = match self.known_decision() {
-            Some(decision) => Resolver::decided(id, participants, decision),
+        let mut resolver = match self.known_decision() {
+            Some(decision) => Resolver::decided(id, participants, decision).urgent(),
             None => Resolver::new(id, participants, OnMissingVote::ForceVote),
         };
+        resolver.skip(match &self.driver {
+            Driver::Coordinator(coordinator) => coordinator.unreached(),
+            Driver::Resolver(earlier) => earlier.skipped.clone(),
+        });
         Err(Box::new(Self { driver: Driver::Resolver(resolver), stage: Stage::New, ..self }))
     }
 
@@ -115,7 +119,7 @@ impl TxnAttempt {
         }
     }
 
-    /// Returns whether the outcome is not known yet, and the caller still has time to wait for it.
+    /// Returns whether the coordinator has yet to [settle](Coordinator::is_settled), and the caller still has time.
     pub(crate) fn is_caller_waiting(&self) -> bool {
         matches!(self.stage, Stage::New | Stage::Voting | Stage::Aborting(_))
     }
@@ -198,7 +202,9 @@ impl Task for TxnAttempt {
             Input::Reply(id, result) => self.on_result(id, result, by_owner),
         };
 
-        if self.is_caller_waiting() && self.outcome().is_some() {
+        let is_settled =
+            matches!(&self.driver, Driver::Coordinator(coordinator) if coordinator.is_settled());
+        if self.is_caller_waiting() && is_settled {
             self.stage = Stage::Finishing(now.plus(self.limits.finish_timeout));
         }
         requests

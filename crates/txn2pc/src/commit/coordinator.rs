@@ -20,7 +20,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::Time;
+use protocol::{Time, codec};
 use shardkv::{
     ShardId, ShardMap,
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
@@ -38,6 +38,9 @@ use crate::{
     request::{ShardReply, ShardRequest},
     txn::{AbortReason, MiniTransaction, OpResult, TxnId},
 };
+
+/// The size of a body that a prepare may still hold after its caller has returned, in bytes.
+const MAX_SMALL_BODY_BYTES: u64 = 8 << 10;
 
 /// The context needed to handle the result of a pending request.
 #[derive(Clone, Debug)]
@@ -66,7 +69,10 @@ pub struct Coordinator {
     id: TxnId,
     start: TxnStart,
     ack_at: AckAt,
+    /// It is dropped once the outcome is known, because a decision can take long to deliver.
     body: MiniTransaction,
+    is_read_only: bool,
+    is_large: bool,
     /// The shard of each compare, then of each operation.
     key_shards: Vec<ShardId>,
     participants: Vec<ShardId>,
@@ -108,6 +114,8 @@ impl Coordinator {
             id,
             start: start.into(),
             ack_at,
+            is_read_only: body.is_read_only(),
+            is_large: codec::size(&body) > MAX_SMALL_BODY_BYTES,
             body,
             key_shards,
             reach: Reach::new(&participants),
@@ -185,7 +193,7 @@ impl Coordinator {
                     return self.on_late_result(by_owner);
                 }
                 self.note_refusals(&result);
-                self.on_prepare_result(shards, result, by_owner)
+                self.count_votes(shards, result, by_owner)
             }
             Some(Purpose::Resolve { generation, request_id })
                 if generation == self.resolver_generation =>
@@ -194,6 +202,23 @@ impl Coordinator {
             }
             Some(Purpose::Resolve { .. }) | None => Vec::new(),
         }
+    }
+
+    /// Handles the result of a prepare while votes count.
+    ///
+    /// After a full group has refused its part, the other prepares are awaited. Their groups may be full too, and
+    /// an abort that overtakes a prepare has to be recorded there.
+    fn count_votes(
+        &mut self,
+        shards: Vec<ShardId>,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<Call> {
+        if matches!(result, RequestResult::NoSpace(_)) && self.is_preparing() {
+            return Vec::new();
+        }
+        let requests = self.on_prepare_result(shards, result, by_owner);
+        if self.is_voting() && !self.is_preparing() { self.resolve(by_owner) } else { requests }
     }
 
     /// Counts the votes of `shards`, and [decides](Self::decide): commit once all participants have
@@ -253,8 +278,14 @@ impl Coordinator {
             resolver = resolver.logging_first();
         }
 
-        self.outcome = Some(Ok(outcome));
-        self.start_resolver(resolver.skipping(self.reach.unreached()), by_owner)
+        resolver.skip(self.reach.unreached());
+        self.set_outcome(Ok(outcome));
+        self.start_resolver(resolver, by_owner)
+    }
+
+    fn set_outcome(&mut self, outcome: Result<Outcome, ClientExpired>) {
+        self.outcome = Some(outcome);
+        self.body = MiniTransaction::default();
     }
 
     /// Determines the decision from the participants' statuses, and forces the missing votes.
@@ -301,6 +332,8 @@ impl Coordinator {
     /// Keeps the cause of a failed request, for the caller of a transaction that then aborts.
     fn note_abort_reason(&mut self, shards: &[ShardId], result: &RequestResult) {
         match result {
+            // The other prepares were only awaited after that refusal.
+            _ if matches!(self.abort_reason, AbortReason::NoSpace(_)) => {}
             RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
             RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(*node),
             RequestResult::Unreachable => self.abort_reason = AbortReason::Unreachable(shards[0]),
@@ -345,7 +378,7 @@ impl Coordinator {
     /// release the locks, and the caller never gets the values that were read. A participant could not do
     /// the same, because the caller might still use those values.
     pub fn abandon_if_read_only(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
-        if self.outcome().is_some() || !self.body.is_read_only() {
+        if self.outcome().is_some() || !self.is_read_only {
             return Vec::new();
         }
 
@@ -372,6 +405,11 @@ impl Coordinator {
         &self.participants
     }
 
+    /// Returns the shards that can never vote yes, and so need no abort.
+    pub(super) fn unreached(&self) -> Vec<ShardId> {
+        self.reach.unreached()
+    }
+
     /// Returns the outcome once it may be reported to the client.
     #[must_use]
     pub fn outcome(&self) -> Option<&Result<Outcome, ClientExpired>> {
@@ -380,6 +418,16 @@ impl Coordinator {
             return None;
         }
         self.outcome.as_ref()
+    }
+
+    /// Returns whether the caller may go on: it has its outcome, and no prepare still holds much of its data.
+    /// So a caller that bounds its own data bounds that of its coordinators.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.is_finished() || self.outcome().is_some() && !(self.is_large && self.is_preparing())
+    }
+
+    fn is_preparing(&self) -> bool {
+        self.pending.any(|purpose| matches!(purpose, Purpose::Prepare(_)))
     }
 
     /// Returns whether votes still count, because neither a decision nor a resolver has ended phase 1.
@@ -470,9 +518,9 @@ impl Coordinator {
 
         // The caller can have the outcome while the resolver is still delivering the decision.
         if self.outcome.is_none()
-            && let Some(status) = status
+            && let Some(outcome) = status.and_then(|status| self.outcome_from(status, is_finished))
         {
-            self.outcome = self.outcome_from(status, is_finished);
+            self.set_outcome(outcome);
         }
         if !is_finished {
             return self.send_for_resolver(requests);
@@ -521,6 +569,9 @@ impl Coordinator {
     fn on_late_result(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         if self.outcome.is_none() && !self.reach.unreached().is_empty() {
             return self.abort_without_vote(by_owner);
+        }
+        if let Some(resolver) = &mut self.resolver {
+            resolver.skip(self.reach.unreached());
         }
         Vec::new()
     }

@@ -71,7 +71,7 @@ pub struct Resolver {
     pub(super) id: TxnId,
     pub(super) participants: Vec<ShardId>,
     /// The participants that need no decision, because they never got the transaction.
-    skipped: Vec<ShardId>,
+    pub(super) skipped: Vec<ShardId>,
     /// Whether missing votes are forced. That aborts the transaction, unless the shards vote first.
     should_force_vote: bool,
     /// The latest status of each shard that has answered.
@@ -135,9 +135,14 @@ impl Resolver {
         Self { is_logging_decision: true, ..self }
     }
 
-    /// Returns a resolver that sends no decision to the `skipped` shards.
-    pub(crate) fn skipping(self, skipped: Vec<ShardId>) -> Self {
-        Self { skipped, ..self }
+    /// Sends no decision to the `skipped` shards from now on.
+    pub(crate) fn skip(&mut self, skipped: Vec<ShardId>) {
+        self.skipped = skipped;
+    }
+
+    /// Returns a resolver whose decision a group neither delays nor ranks below other requests.
+    pub(crate) fn urgent(self) -> Self {
+        Self { was_decided: false, ..self }
     }
 
     pub(crate) fn is_logging_decision(&self) -> bool {
@@ -346,6 +351,7 @@ impl Resolver {
             let mut statuses = statuses.into_iter();
             shards.retain(|_| !statuses.next().is_some_and(confirms_decision));
         }
+        shards.retain(|shard| !self.skipped.contains(shard));
         if !shards.is_empty() {
             return self.send_decision(&shards, delay, by_owner);
         }

@@ -8,17 +8,18 @@
 //! A yes vote stays until the decision, even if the client closes the transaction. A decision stays
 //! even after the client id has expired, because another participant may still ask for that decision.
 
-use serde::{Deserialize, Serialize, Serializer};
+mod production;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use shardkv::{
     ClientId, SeqNum, ShardId,
     layer::{ClosedRequests, SessionItem, ShardSessions},
 };
 use shardmaster::ExpiredClients;
 
-use crate::{
-    production::results::Contents,
-    txn::{AbortReason, OpResult, TxnId},
-};
+use crate::txn::{AbortReason, OpResult, TxnId};
+
+use production::Contents;
 
 /// Which of the two decisions ends a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +75,7 @@ pub enum StoredStatus {
 }
 
 /// How a request has come to its outcome. It is stored as the list of its participants, of which an `Exec` has none.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(from = "Vec<ShardId>")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// One group has executed it.
     Executed,
@@ -106,6 +106,12 @@ impl From<Vec<ShardId>> for Ending {
 impl Serialize for Ending {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
         self.participants().serialize(output)
+    }
+}
+
+impl<'de> Deserialize<'de> for Ending {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Vec::deserialize(input).map(Self::from)
     }
 }
 

@@ -35,8 +35,9 @@ impl Metered for Participant {
     }
 
     fn needed_space(&self, command: &Command) -> Space {
-        let finish_if =
-            |adds_status| if adds_status { Space::Reserve(Priority::Finish) } else { Space::None };
+        let reserve_if = |adds_status, priority| {
+            if adds_status { Space::Reserve(priority) } else { Space::None }
+        };
         match command {
             // A retry only asks for the stored result.
             Command::Exec { id, body, .. } if self.has_status(*id, body) => Space::None,
@@ -45,13 +46,18 @@ impl Metered for Participant {
             }
             // Only an abort in a shard that has not voted adds a status. A decision frees more than
             // it adds.
-            Command::Decide { decisions, .. } => {
+            Command::Decide { decisions, can_wait } => {
                 let adds_status = |decision: &Decision| {
                     !decision.commit && self.is_absent(decision.id, decision.shard)
                 };
-                finish_if(decisions.iter().any(adds_status))
+                // Only its coordinator waits for such an abort, and each refused write can have one. So
+                // these records must leave room for deletes, and for the resolvers that unlock keys.
+                let priority = if *can_wait { Priority::Read } else { Priority::Finish };
+                reserve_if(decisions.iter().any(adds_status), priority)
             }
-            Command::ForceVote { id, shard, .. } => finish_if(self.is_absent(*id, *shard)),
+            Command::ForceVote { id, shard, .. } => {
+                reserve_if(self.is_absent(*id, *shard), Priority::Finish)
+            }
             Command::Forget(_) | Command::Shrink(_) => Space::None,
             Command::Shardkv(command) => self.group.needed_space(command),
         }

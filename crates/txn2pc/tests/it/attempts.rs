@@ -6,8 +6,8 @@ use std::assert_matches;
 use shardkv::task::Task;
 use simulator::b;
 use txn2pc::{
-    AckAt, Command, Compare, Decision, MiniTransaction, Op, ShardId, StartTimestamp,
-    commit::{Call, Coordinator, OnMissingVote, Resolver},
+    AbortReason, AckAt, Command, Compare, Decision, MiniTransaction, Op, ShardId, StartTimestamp,
+    commit::{Call, Coordinator, OnMissingVote, RequestResult, Resolver},
     layer::{Outcome, ShardRequest},
 };
 
@@ -161,4 +161,58 @@ fn commit_is_finished_although_a_participant_has_lost_its_vote() {
         );
     }
     assert!(resolver.is_finished());
+}
+
+const NO_SPACE: RequestResult = RequestResult::NoSpace(protocol::NodeId(1));
+
+/// Starts a coordinator, and returns its prepares for the two groups.
+fn start(harness: &Harness, body: MiniTransaction, ack_at: AckAt) -> (Coordinator, [Call; 2]) {
+    let mut coordinator =
+        Coordinator::new(id(1, 1), StartTimestamp(1), body, harness.master.latest(), ack_at);
+    let prepares = coordinator.start(&|shards| harness.group_by_owner(shards));
+    (coordinator, prepares.try_into().expect("two prepares"))
+}
+
+#[test]
+fn refused_transaction_is_aborted_only_where_its_prepare_may_arrive() {
+    let harness = Harness::new(4, &[1, 2]);
+    let by_owner = |shards: &[_]| harness.group_by_owner(shards);
+    for (second_result, aborts) in [(NO_SPACE, 0), (RequestResult::Timeout, 1)] {
+        let (mut coordinator, [first, second]) = start(&harness, append("x"), AckAt::Votes);
+        assert_eq!(coordinator.on_result(first.id, NO_SPACE, &by_owner), []);
+        assert_eq!(coordinator.on_result(second.id, second_result, &by_owner).len(), aborts);
+        assert_matches!(coordinator.outcome(), Some(Ok(Outcome::Aborted(AbortReason::NoSpace(_)))));
+    }
+}
+
+#[test]
+fn abort_is_not_repeated_to_a_group_that_has_refused_the_prepare() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let body = MiniTransaction { compares: vec![(b("0a"), Compare::Exists)], ..append("x") };
+    let (mut coordinator, [first, second]) = start(&harness, body, AckAt::Votes);
+    let no_vote = harness.route(first.request);
+    let aborts = coordinator.on_result(first.id, no_vote, &|shards| harness.group_by_owner(shards));
+    let [to_first, to_second] = aborts.try_into().expect("two aborts");
+    let confirmation = harness.route(to_first.request);
+
+    let by_owner = |shards: &[_]| harness.group_by_owner(shards);
+    coordinator.on_result(to_first.id, confirmation, &by_owner);
+    let [again] = coordinator
+        .on_result(to_second.id, NO_SPACE, &by_owner)
+        .try_into()
+        .expect("a repeated abort");
+    coordinator.on_result(second.id, NO_SPACE, &by_owner);
+    assert_eq!(coordinator.on_result(again.id, NO_SPACE, &by_owner), []);
+    assert!(coordinator.is_finished());
+}
+
+#[test]
+fn committed_transaction_is_not_abandoned_although_its_body_is_dropped() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let (mut coordinator, prepares) = start(&harness, append("x"), AckAt::DecisionLogged);
+    for Call { id, request, .. } in prepares {
+        let vote = harness.route(request);
+        coordinator.on_result(id, vote, &|shards| harness.group_by_owner(shards));
+    }
+    assert_eq!(coordinator.abandon_if_read_only(&|shards| harness.group_by_owner(shards)), []);
 }

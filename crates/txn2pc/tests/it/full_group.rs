@@ -1,5 +1,7 @@
 //! What the leader of a group admits when the memory is full. A key's first digit is its shard.
 
+use std::time::Duration;
+
 use paxosrsm::{
     Codec, Metered, RequestError,
     core::{Config, Replica},
@@ -8,8 +10,11 @@ use paxosrsm::{
     single_node::SingleNode,
     snapshot::Restored,
 };
-use protocol::{DurableCore, Lsn, NodeId};
-use shardkv::{CloseRequest, SeqNum, WriteRequest, layer::ClosedRequests};
+use protocol::{DurableCore, Lsn, NodeId, Time};
+use shardkv::{
+    CloseRequest, SeqNum, WriteRequest,
+    layer::{Accounted, ClosedRequests},
+};
 use simulator::{Driver, b};
 use txn2pc::{Command, Decision, Expiry, Op, Participant, ShardId};
 
@@ -25,6 +30,7 @@ struct Leader {
     driver: Driver<Replica<SingleNode>>,
     data_limit_bytes: u64,
     last_client: u64,
+    now: Time,
 }
 
 impl Leader {
@@ -35,8 +41,12 @@ impl Leader {
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(me), consensus, restored);
         let driver = Driver::new(DurableCore::new(me, replica, Lsn(0)));
-        let mut leader =
-            Self { driver, data_limit_bytes: DATA_LIMIT_BYTES, last_client: COMMITTED };
+        let mut leader = Self {
+            driver,
+            data_limit_bytes: DATA_LIMIT_BYTES,
+            last_client: COMMITTED,
+            now: Time::ZERO,
+        };
 
         let prepare = prepare_command(id(PREPARED, 1), body(&[("0 locked", put(1))]), &[0]);
         assert!(leader.admits(&prepare) && leader.admits(&first_transaction()));
@@ -65,6 +75,9 @@ impl Leader {
             self.driver
                 .call(None, Request::Headroom { disk: 1 << 40, memory: Some(self.memory()) });
             let request = self.driver.submit(None, Request::command(command.to_bytes()));
+            // A decision may wait for another command.
+            self.now = self.now.plus(Duration::from_millis(1));
+            self.driver.run_until(self.now);
             self.driver.sync();
             match self.driver.take_reply(request) {
                 Some(Reply::Done(_)) => return true,
@@ -210,4 +223,77 @@ fn vote_of_one_shard_admits_no_new_data_for_another() {
     let prepare = |ops: &[(&str, Op)]| prepare_command(id(9000, 1), body(ops), &[0, 1]);
     assert!(leader.admits(&prepare(&[("0 missing", Op::Delete)])));
     assert!(!leader.admits(&prepare(&[("0 missing", Op::Delete), ("1 new", put(1))])));
+}
+
+fn abort(id: txn2pc::TxnId, can_wait: bool) -> Command {
+    let decision = Decision {
+        id,
+        shard: ShardId(0),
+        commit: false,
+        participants: vec![ShardId(0), ShardId(1)],
+    };
+    Command::Decide { decisions: vec![decision], can_wait }
+}
+
+#[test]
+fn aborts_of_refused_writes_leave_room_for_deletes() {
+    let mut leader = Leader::full();
+    leader.repeat_until_refused(|seq| abort(id(9000, seq), true));
+    assert!(leader.admits_new(|client| exec(client, "0 lease", Op::Delete)));
+    assert!(leader.admits(&abort(id(9000, 1), false)), "a resolver is refused");
+}
+
+#[test]
+fn client_closes_its_aborts_although_they_have_used_up_the_reserve() {
+    let mut leader = Leader::full();
+    leader.repeat_until_refused(|seq| abort(id(9000, seq), false));
+    assert!(!leader.admits_new(|client| exec(client, "0 lease", Op::Delete)));
+
+    let closed = ClosedRequests { below: SeqNum(leader.last_client), except: [SeqNum(1)].into() };
+    let close = CloseRequest { client: id(9000, 1).client, closed, shards: vec![ShardId(0)] };
+    assert!(leader.admits(&shardkv::Command::Close(close).into()));
+    assert!(leader.admits_new(|client| exec(client, "0 lease", Op::Delete)));
+}
+
+#[test]
+fn leader_admits_data_ahead_only_if_it_fits_into_memory_and_disk() {
+    const MIB: u64 = 1 << 20;
+    let mut leader = Leader::full();
+    for (data_limit_bytes, disk, fits) in
+        [(MIB, 9 * MIB, false), (9 * MIB, MIB, false), (9 * MIB, 9 * MIB, true)]
+    {
+        leader.data_limit_bytes = data_limit_bytes;
+        leader.driver.call(None, Request::Headroom { disk, memory: Some(leader.memory()) });
+        let reply = leader.driver.call(None, Request::AskForSpace(2 * MIB));
+        assert_eq!(matches!(reply, Some(Reply::Done(_))), fits, "{reply:?}");
+    }
+}
+
+#[test]
+fn reservation_for_a_shard_covers_its_votes_and_sessions() {
+    let mut leader = Leader::full();
+    leader.data_limit_bytes = 1 << 28;
+    let gets = body(&vec![("0 missing", Op::Get); 500]);
+    let commands: [&dyn Fn(u64) -> Command; 4] = [
+        &force_vote,
+        &|seq| abort(id(9000, seq), true),
+        &|client| exec_command(id(client, 1), 1, gets.clone()),
+        &|client| {
+            prepare_command(id(client, 1), body(&[(&format!("0 new {client}"), put(300))]), &[0])
+        },
+    ];
+    let sizes = |leader: &Leader| {
+        let txns = &leader.state().group().serving(ShardId(0)).expect("a shard").attachment;
+        (txns.overhead().total_bytes(), txns.bytes_to_reserve())
+    };
+    for command_of in commands {
+        let (used, reserved) = sizes(&leader);
+        for _ in 0..50 {
+            assert!(leader.admits_new(command_of));
+        }
+        let (now_used, now_reserved) = sizes(&leader);
+        assert!(now_used - used <= now_reserved - reserved, "{:?}", command_of(0));
+    }
+    // The log of a shard's old owner depends on this figure, so no release may change it.
+    assert_eq!(sizes(&leader).1, 3_480_315);
 }

@@ -159,9 +159,7 @@ async fn refused_transaction_is_not_closed_while_its_coordinator_runs() {
     writer.timeout = Duration::from_secs(30);
     let txn = writer.begin();
     txn.get_for_update("a").await.expect("the lock");
-    for key in ["{a}x", "{a}y"] {
-        txn.put(key, vec![0; MAX_VALUE * 2 / 3]);
-    }
+    txn.put(format!("{{a}}{}", "x".repeat(table::MAX_KEY)), "v");
     txn.put(far.expect("a key"), "v");
     assert_eq!(txn.commit().await, Err(Error::TooLarge));
 

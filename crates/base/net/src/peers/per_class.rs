@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use futures_util::TryFutureExt;
 use protocol::NodeId;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{ConnectionPool, Peers, PeersConfig};
-use crate::{CallError, Network, PeerTransport, RpcService, Server, keepalive::Ping};
+use crate::{CallError, Network, PeerTransport, RpcService, Server};
 
 /// A class of traffic with its own connection, so that a heartbeat never queues behind a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

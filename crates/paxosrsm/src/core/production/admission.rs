@@ -134,6 +134,15 @@ impl Admission {
         Ok(())
     }
 
+    /// Admits `bytes` of data whose commands are yet to come. They take both disk and memory.
+    pub(super) fn admit_ahead(&mut self, bytes: usize) -> Result<(), RequestError> {
+        let memory = &self.reserves[Priority::Read as usize];
+        if !memory.has_room_for(bytes) {
+            return Err(RequestError::NoSpace(memory.limiting_node));
+        }
+        self.headroom.spend(bytes, bytes)
+    }
+
     /// Starts an interval. `unapplied_bytes` is the size of the commands that are proposed and not applied.
     pub(super) fn refill(
         &mut self,

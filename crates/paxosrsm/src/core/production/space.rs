@@ -11,15 +11,16 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use protocol::{DiskHealth, Effects, NodeId, Responder, Time};
 use wal::space::GRACE_INTERVALS;
 
 use super::admission::{Admission, Headroom};
 use crate::{
-    consensus::{Consensus, Slot},
+    consensus::{Consensus, RequestError, Slot},
     core::Replica,
     memory::{MemoryUse, Priority, Usage},
-    message::PeerHeadroom,
+    message::{ClientReply, PeerHeadroom},
 };
 
 /// A headroom is ample if it exceeds the size of the state, or this many bytes.
@@ -160,6 +161,24 @@ impl<C: Consensus> Replica<C> {
             + self.backlog.bytes as u64
     }
 
+    /// Charges `bytes` of data to the leader's budget ahead of their commands, or refuses them.
+    pub(in crate::core) fn on_ask_for_space(
+        &mut self,
+        responder: Responder,
+        bytes: u64,
+        fx: &mut Effects<Self>,
+    ) {
+        let result = if self.is_leader() {
+            self.space.admission.admit_ahead(usize::try_from(bytes).unwrap_or(usize::MAX))
+        } else {
+            Err(RequestError::NotLeader(None))
+        };
+        match result {
+            Ok(()) => fx.reply_immediately(responder, ClientReply::local(Bytes::new())),
+            Err(error) => fx.reply_immediately(responder, error),
+        }
+    }
+
     /// Handles a measurement of this replica's headroom.
     pub(in crate::core) fn on_headroom(
         &mut self,
@@ -239,14 +258,17 @@ impl<C: Consensus> Replica<C> {
         self.space.admission.refill(never_full(headroom), reserves.map(never_full), 0);
     }
 
-    /// Counts as resident what must stay free because of a backlog, a download or an old version of the state.
+    /// Counts as resident what must stay free because of a backlog, a download, a reservation or an old version
+    /// of the state.
     fn with_margins(&self, mut memory: MemoryUse) -> MemoryUse {
         memory.resident_bytes += self.backlog.bytes as u64;
         // The peer applies the held log all at once, and a snapshot of its own may then keep the overwritten
         // values.
         memory.resident_bytes += self.snapshots.held_bytes();
+        let usage = self.application.usage();
+        memory.resident_bytes += usage.reserved_bytes;
         // The old version is freed in scattered pieces, which stay resident. Writes must resume nevertheless.
-        if self.application.usage().keeps_old_version {
+        if usage.keeps_old_version {
             memory.resident_bytes += memory.limit_bytes / 16;
         }
         memory

@@ -1,9 +1,10 @@
 //! Tells the shards of finished requests when no later request will. Does no I/O.
 //!
-//! A shard normally learns from a client's next request that the earlier ones are closed. In two cases it
+//! A shard normally learns from a client's next request that the earlier ones are closed. In three cases it
 //! does not, and would keep their stored responses until the client id expires: the client has
-//! become *idle*, or one old request *holds back* its `first_incomplete`. So the client checks at
-//! intervals, and then sends a [`CloseRequest`]. A busy client whose requests all end sends none.
+//! become *idle*, one old request *holds back* its `first_incomplete`, or a full group *refuses* the next
+//! requests. So the client checks at intervals, and then sends a [`CloseRequest`]. A busy client whose
+//! requests are all applied sends none.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +20,8 @@ pub(super) struct Unreported {
     by_client: BTreeMap<ClientId, Finished>,
     /// The last sequence number at the start of this interval. `None` while nobody checks.
     checked_up_to: Option<SeqNum>,
+    /// Whether a full group has refused a request in this interval.
+    was_refused: bool,
 }
 
 /// The finished requests under one client id.
@@ -60,9 +63,13 @@ impl OpenRequests {
         }
     }
 
+    pub(crate) fn note_refusal(&mut self) {
+        self.unreported.was_refused = true;
+    }
+
     /// Returns whether the caller must begin to call [`end_interval`](Self::end_interval) at intervals.
     pub(crate) fn start_checks(&mut self) -> bool {
-        let Unreported { by_client, checked_up_to } = &mut self.unreported;
+        let Unreported { by_client, checked_up_to, .. } = &mut self.unreported;
         let should_start = checked_up_to.is_none() && !by_client.is_empty();
         if should_start {
             *checked_up_to = Some(self.last_seq);
@@ -88,11 +95,12 @@ impl OpenRequests {
     }
 
     fn report_up_to(&mut self, last: SeqNum) -> Vec<CloseRequest> {
+        let was_refused = std::mem::take(&mut self.unreported.was_refused);
         let mut requests = Vec::new();
         for (&client, finished) in &self.unreported.by_client {
             let is_idle = finished.highest <= last;
             let is_held_back = self.under(client).next().is_some_and(|oldest| oldest <= last);
-            if is_idle || is_held_back {
+            if is_idle || is_held_back || was_refused {
                 let closed = self.closed_up_to(client, last);
                 requests.push(CloseRequest { client, closed, shards: finished.shards() });
             }

@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use datastore::RESTORE_UNFINISHED;
 use shardkv::ShardId;
 
-use super::{GroupStatus, Health, HealthLevel};
+use super::{GroupStatus, Health, HealthLevel, ShardView};
+use crate::registry::GroupId;
 
 /// Counts of the shards that are unavailable or migrating.
 #[derive(Clone, Copy, Default)]
@@ -102,4 +103,34 @@ fn group_finding(group: &GroupStatus, shards: ShardCounts) -> Option<Health> {
             Health::new(level, format!("in {name}, {text}"))
         }
     })
+}
+
+/// Says which keys still work, if some `groups` serve theirs and others do not. `groups` includes the
+/// shardmaster.
+pub(crate) fn describe_working_keys<'a>(
+    groups: impl IntoIterator<Item = (GroupId, &'a GroupStatus)>,
+    shards: &ShardView,
+) -> Option<String> {
+    let mut working = Vec::new();
+    let mut failing = Vec::new();
+    let mut limit = "";
+    for (id, group) in groups {
+        let is_serving = group.availability().is_serving();
+        match id {
+            // Without a shardmaster, the owners are unknown.
+            GroupId::Shards(gid) if shards.owners.is_empty() || shards.owners.contains(&gid) => {
+                let list = if is_serving { &mut working } else { &mut failing };
+                list.push(gid.to_string());
+            }
+            GroupId::Shardmaster if !is_serving => limit = " for clients that are already running",
+            _ => {}
+        }
+    }
+
+    if working.is_empty() || failing.is_empty() {
+        return None;
+    }
+    let working = working.join(" and ");
+    let failing = failing.join(" and ");
+    Some(format!("the keys of {working} still work{limit}, but not those of {failing}"))
 }

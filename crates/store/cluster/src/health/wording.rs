@@ -6,9 +6,6 @@ use bytesize::ByteSize;
 use paxosrsm::memory::{MemoryUse, Overhead};
 use protocol::NodeId;
 
-use super::{GroupStatus, ShardView};
-use crate::registry::GroupId;
-
 /// Describes a time without locks, rounded up, as in `40 s` or `119 min`.
 #[must_use]
 pub(crate) fn describe_grace_period(time: Duration) -> String {
@@ -49,34 +46,4 @@ pub fn describe_overhead(memory: MemoryUse) -> Option<String> {
 #[must_use]
 pub fn out_of_space(NodeId(node): NodeId) -> String {
     format!("node {node} is out of space: delete keys, or raise its memory, disk size or quota")
-}
-
-/// Says which keys still work, if some `groups` serve theirs and others do not. `groups` includes the
-/// shardmaster.
-pub(crate) fn describe_working_keys<'a>(
-    groups: impl IntoIterator<Item = (GroupId, &'a GroupStatus)>,
-    shards: &ShardView,
-) -> Option<String> {
-    let mut working = Vec::new();
-    let mut failing = Vec::new();
-    let mut limit = "";
-    for (id, group) in groups {
-        let is_serving = group.availability().is_serving();
-        match id {
-            // Without a shardmaster, the owners are unknown.
-            GroupId::Shards(gid) if shards.owners.is_empty() || shards.owners.contains(&gid) => {
-                let list = if is_serving { &mut working } else { &mut failing };
-                list.push(gid.to_string());
-            }
-            GroupId::Shardmaster if !is_serving => limit = " for clients that are already running",
-            _ => {}
-        }
-    }
-
-    if working.is_empty() || failing.is_empty() {
-        return None;
-    }
-    let working = working.join(" and ");
-    let failing = failing.join(" and ");
-    Some(format!("the keys of {working} still work{limit}, but not those of {failing}"))
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
-use shardkv::{ShardId, layer::Runner};
+use shardkv::{ShardId, ShardMap, layer::Runner};
 use tokio::sync::oneshot;
 
 use super::{Client, ask_owners};
@@ -223,6 +223,10 @@ impl SharedByWatches {
         if let Some(shared) = newest.upgrade()
             && Arc::strong_count(&shared) <= WATCHES_PER_CONNECTION
         {
+            // The watches learn of a move only if one of their own queries fails.
+            if let Some(map) = original.map() {
+                shared.update_map(ShardMap::clone(&map));
+            }
             return shared;
         }
 

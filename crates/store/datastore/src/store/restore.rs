@@ -63,6 +63,7 @@ impl<P: Lower> Store<P> {
                 command,
                 Command::Txn2pc(Exec { .. } | Prepare { .. } | Shardkv(shardkv::Command::Write(_)))
                     | Command::StartWatch(_)
+                    | Command::DeleteListed(_)
                     | Command::Backup(BackupCommand::Pause(..))
             )
     }

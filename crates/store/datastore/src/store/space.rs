@@ -2,11 +2,14 @@
 
 use paxosrsm::{
     Metered,
-    memory::{Overhead, Space, Usage},
+    memory::{Overhead, Priority, Space, Usage},
 };
 
 use super::{Lower, Store, backup::BackupPhase, restore};
 use crate::Command;
+
+/// The memory that the deletion of a key in an outgoing shard takes in bytes, without the key.
+const NOTE_BYTES: usize = 224;
 
 #[deny(clippy::missing_trait_methods)]
 impl<P: Lower> Metered for Store<P> {
@@ -26,6 +29,9 @@ impl<P: Lower> Metered for Store<P> {
         match command {
             Command::Txn2pc(command) => self.participant.needed_space(command),
             Command::Restore(command) if !command.puts().is_empty() => Space::Headroom,
+            Command::DeleteListed(command) if self.adds_notes(command) => {
+                Space::Reserve(Priority::Delete)
+            }
             // The other commands add only marks, and histories, which shrink when space runs short.
             _ => Space::None,
         }
@@ -35,6 +41,9 @@ impl<P: Lower> Metered for Store<P> {
         match command {
             Command::Txn2pc(command) => self.participant.growth_bytes(command),
             Command::Restore(command) => command.puts().len() * restore::STORED_KEY_BYTES,
+            Command::DeleteListed(command) if self.adds_notes(command) => {
+                command.keys.len() * NOTE_BYTES
+            }
             _ => 0,
         }
     }

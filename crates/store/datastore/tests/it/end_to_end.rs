@@ -248,6 +248,26 @@ async fn many_watches_of_one_client_get_their_changes() {
 }
 
 #[tokio::test]
+async fn new_watch_uses_the_current_map_while_the_old_owner_is_down() {
+    let mut cluster = TestCluster::sharded(Layer::Datastore, &[&[1], &[2]]).await;
+    cluster.join(1).await;
+    let client = cluster.datastore_client(1);
+    let _earlier = client.watch(KeyRange::prefix("{other}"), None).await.expect("a watch");
+    cluster.join(2).await;
+    cluster.leave(1).await;
+    client.shardkv().put(b("{new}"), b("old")).await.expect("put");
+    client.shardkv().latest_map().await.expect("a map");
+
+    cluster.stop_masters().await;
+    for node in cluster.members(1).into_keys() {
+        cluster.stop(node).await;
+    }
+    let mut watch = client.watch(KeyRange::prefix("{new}"), None).await.expect("a watch");
+    let version = client.shardkv().put(b("{new}"), b("v")).await.expect("put");
+    assert_eq!(watch.next().await.map(|change| change.version), Ok(version));
+}
+
+#[tokio::test]
 async fn watcher_that_falls_behind_is_told_so() {
     let cluster = one_group(Parts::fast().snapshot_bytes(u64::MAX)).await;
     let client = cluster.datastore_client(1);

@@ -8,8 +8,8 @@ use datastore::{
     Change, Command, Entry, Expiry, KeyRange, Page, Projection, Put, Query, QueryResult, Response,
     RestoreId, RestoreMark, RestorePhase, Scan, Timestamp, Version, Write,
     internals::{
-        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, RestoreCommand,
-        RestoreStep, ShardCopy,
+        BackupCommand, BackupId, BackupQuery, BackupReply, DeleteListed, ImageQuery, Inventory,
+        RestoreCommand, RestoreStep, ShardCopy,
     },
     watch::{Changes, ChangesQuery},
 };
@@ -105,6 +105,10 @@ fn commands() -> Vec<Command> {
             deadline: Some(Timestamp(900)),
         }])),
         restore(RestoreStep::End),
+        Command::DeleteListed(DeleteListed {
+            keys: vec![(b("0k"), Version(300))],
+            restarts_copies: true,
+        }),
     ]
 }
 
@@ -119,6 +123,7 @@ fn responses() -> Vec<Response> {
         txn2pc::Response::Ok.into(),
         Response::Txn2pc(shardkv::Response::Ok.into()),
         Response::Marks(marks()),
+        Response::Left { keys: vec![b("0k")], unserved: vec![ShardId(1)] },
     ]
 }
 
@@ -182,6 +187,7 @@ fn check_commands(golden: &mut Golden) {
         "clear" => Command::Restore(RestoreCommand { step: RestoreStep::Clear, .. }),
         "write restored" => Command::Restore(RestoreCommand { step: RestoreStep::Write(_), .. }),
         "end restore" => Command::Restore(RestoreCommand { step: RestoreStep::End, .. }),
+        "delete listed" => Command::DeleteListed(_),
     );
     add_messages(golden, &commands(), variants);
 
@@ -195,6 +201,7 @@ fn check_commands(golden: &mut Golden) {
         "paused" => Response::Paused,
         "response of a lower layer" => Response::Txn2pc(_),
         "marks" => Response::Marks(_),
+        "left" => Response::Left { .. },
     );
     add_messages(golden, &responses(), variants);
 }

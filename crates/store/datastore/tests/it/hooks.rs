@@ -36,6 +36,7 @@ const USAGE: Usage = Usage {
     data_bytes: 1,
     overhead: Overhead { session_bytes: 2, pending_bytes: 3, cache_bytes: 4 },
     freed_bytes: 5,
+    reserved_bytes: 6,
     keeps_old_version: true,
 };
 

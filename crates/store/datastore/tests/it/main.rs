@@ -6,6 +6,7 @@ mod fixture;
 
 // Listing, expiry, watches, backups and restores, without a network
 mod backup;
+mod delete;
 mod expired_reads;
 mod expiry;
 mod history;

@@ -234,3 +234,12 @@ fn replicas_keep_their_limit_of_memory_and_could_restart_within_it() {
     };
     run_seeds(12, run_seed, &["limit of memory reached", "transaction refused for space"]);
 }
+
+#[test]
+fn full_store_keeps_its_limit_and_its_way_out() {
+    let run_seed = |seed| {
+        let params = Params::with_full_store(seed, None);
+        run(&params, random_plan(seed, &params))
+    };
+    run_seeds(12, run_seed, &["limit of memory reached", "transaction refused for space"]);
+}

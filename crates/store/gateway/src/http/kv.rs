@@ -134,8 +134,14 @@ async fn write(
     caller.check(Role::Write, &key)?;
     caller.account.outages().check_writes([&key])?;
 
+    let is_delete = ops == [Op::Delete];
     let update = async move { client.update(key, compares, ops).await };
-    permit.run(update).await?.map_err(precondition_failed)
+    match permit.run(update).await {
+        Err(error @ datastore::Error::NoSpace(_)) if is_delete => {
+            Err(Error::unavailable(format!("{error}; {}", datastore::DELETE_REFUSED_HINT)))
+        }
+        result => result?.map_err(precondition_failed),
+    }
 }
 
 /// Returns the conditions that `If-Match` and `If-None-Match` put on a write.

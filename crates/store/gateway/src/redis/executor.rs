@@ -11,14 +11,15 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use datastore::Timestamp;
+use datastore::{DELETE_REFUSED_HINT, Timestamp, Version};
 use tokio::task::JoinHandle;
 use txn2pc::{
-    AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, TxnHandle,
+    AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, Op, OpResult, TxnHandle,
 };
 
 use super::{
     client::Context,
+    command::Command,
     direct::Batch,
     pipeline::{Deadline, RETRY_TIME},
     queue::{Block, Failure, Job, Step, is_refused_for_content},
@@ -147,6 +148,8 @@ impl Executor {
         // needed.
         let writes_of = |block: &Block| block.iter().flat_map(Step::writes).collect::<Vec<_>>();
         let mut writes: Vec<_> = job.blocks.iter().map(writes_of).collect();
+        let is_delete = |block: &Block| matches!(block[..], [Step::Command(Command::Del(_))]);
+        let deletes: Vec<bool> = job.blocks.iter().map(is_delete).collect();
         let ticket = self.context.queues.add(job, Arc::clone(&self.account), client, deadline);
         let Some(outcomes) = deadline.limit(ticket.outcomes()).await else {
             if ticket.withdraw() {
@@ -162,8 +165,13 @@ impl Executor {
         };
         writes.truncate(outcomes.len());
 
-        let replies = outcomes.into_iter().map(|outcome| match outcome {
+        let replies = outcomes.into_iter().zip(deletes).map(|(outcome, is_delete)| match outcome {
             Ok(reply) => reply,
+            Err(Failure::Store(Error::Store(error @ datastore::Error::NoSpace(_))))
+                if is_delete =>
+            {
+                Reply::Error(format!("OOM {error}; {DELETE_REFUSED_HINT}"))
+            }
             Err(Failure::Store(error)) => self.write_failure(error, writes.iter().flatten()),
             Err(Failure::Busy(busy)) => busy.into(),
         });
@@ -217,6 +225,30 @@ impl Executor {
             Err(error) if is_refused_for_content(&error) => Ok(None),
             Err(error) if is_read => Err(not_applied(error)),
             Err(error) => Err(self.write_failure(error, written())),
+        }
+    }
+
+    /// Deletes the keys of one page of a listing.
+    pub(super) async fn delete_listed(
+        &mut self,
+        store: &datastore::Client,
+        listed: Vec<(Bytes, Version)>,
+    ) -> Result<(), Reply> {
+        let client = self.client(Deadline::NONE).await?;
+        self.check_keys(listed.iter().map(|(key, _)| key))?;
+        let bytes = listed.iter().map(|(key, _)| key.len() + KEY_OVERHEAD).sum();
+        let _permit = self.account.store_permit(0, bytes).await?;
+
+        let left = Box::pin(store.delete_listed(listed))
+            .await
+            .map_err(|error| not_applied(error.into()))?;
+        if left.is_empty() {
+            return Ok(());
+        }
+        let ops = left.iter().map(|key| (key.clone(), Op::Delete)).collect();
+        match Box::pin(client.txn(MiniTransaction { compares: Vec::new(), ops })).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.write_failure(error, left.iter())),
         }
     }
 

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use datastore::{KeyRange, Projection, Scan};
+use datastore::{KeyRange, Projection, Scan, Version};
 use hashlink::LruCache;
 use net::random_nonce;
 use parking_lot::Mutex;
@@ -234,7 +234,15 @@ impl Listing {
 
 impl Pages<'_> {
     /// Returns those of the next `limit` keys of the store that match, or `None` at the end.
-    pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, Error> {
+    async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, Error> {
+        let page = self.next_with_versions(limit).await?;
+        Ok(page.map(|keys| keys.into_iter().map(|(key, _)| key).collect()))
+    }
+
+    pub(super) async fn next_with_versions(
+        &mut self,
+        limit: usize,
+    ) -> Result<Option<Vec<(Bytes, Version)>>, Error> {
         let Listing { store, user, account, db, deadline } = self.listing;
         if deadline.is_some_and(|deadline| Instant::now() > deadline) {
             return Err(err("the listing takes too long").into());
@@ -263,10 +271,10 @@ impl Pages<'_> {
         }
 
         let mut keys = Vec::new();
-        for (stored, _) in page.entries {
+        for (stored, entry) in page.entries {
             let (key_db, key) = Database::of(&stored);
             if db.is_none_or(|db| db == key_db) && user.covers(&key) && self.pattern.matches(&key) {
-                keys.push(stored);
+                keys.push((stored, entry.version));
             }
             account.pace(key.len()).await;
         }

@@ -543,19 +543,16 @@ impl Session {
         }
     }
 
-    /// Deletes the keys of `listing`, with one transaction for each page.
+    /// Deletes the keys of `listing`, page by page.
     async fn flush(&mut self, listing: &Listing) -> Result<Reply, Reply> {
         let mut pages = listing.pages(Glob::default())?;
-        while let Some(keys) =
-            pages.next(PAGE_KEYS).await.map_err(listing_failure).map_err(unfinished_flush)?
+        while let Some(keys) = pages
+            .next_with_versions(PAGE_KEYS)
+            .await
+            .map_err(listing_failure)
+            .map_err(unfinished_flush)?
         {
-            let ops = keys.into_iter().map(|key| (key, Op::Delete)).collect();
-            let body = MiniTransaction { compares: Vec::new(), ops };
-            let results =
-                self.executor.run_direct(&body, Deadline::NONE).await.map_err(unfinished_flush)?;
-            if results.is_none() {
-                return Err(unfinished_flush(err("the store has refused to delete a key")));
-            }
+            self.executor.delete_listed(&listing.store, keys).await.map_err(unfinished_flush)?;
         }
         Ok(Reply::OK)
     }

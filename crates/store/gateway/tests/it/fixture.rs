@@ -15,6 +15,7 @@ use gateway::{
     users::{self, Permissions, Users},
 };
 use net::{Network, TcpNetwork};
+use paxosrsm::memory::MemoryLimit;
 use tempfile::TempDir;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -58,6 +59,10 @@ pub struct Served {
 impl Cluster {
     /// Starts three nodes, and waits until each holds a replica of every group.
     pub async fn start() -> Self {
+        Self::start_with_memory(None).await
+    }
+
+    pub async fn start_with_memory(memory: Option<MemoryLimit>) -> Self {
         let limit = net::raise_open_file_limit();
         assert!(limit >= MIN_OPEN_FILES, "`ulimit -Hn` is {limit}; raise it to {MIN_OPEN_FILES}");
         let _slot = CLUSTER_SLOTS.acquire().await.unwrap();
@@ -69,8 +74,12 @@ impl Cluster {
                 Some(first) => vec![first.addr().into()],
                 None => Vec::new(),
             };
-            let config =
-                Config { listen: "127.0.0.1:0".into(), join, ..Config::new(dir.path().join(name)) };
+            let config = Config {
+                listen: "127.0.0.1:0".into(),
+                join,
+                memory: memory.clone(),
+                ..Config::new(dir.path().join(name))
+            };
             nodes.push(Node::start(config).await.expect("the node starts"));
         }
 

@@ -8,6 +8,7 @@ mod site;
 
 mod budget;
 mod cut_off;
+mod full_store;
 mod http;
 mod redis;
 mod stock_clients;

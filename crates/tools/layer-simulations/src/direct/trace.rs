@@ -23,7 +23,10 @@ pub fn describe_command(command: &Command) -> String {
         Command::Migrator(MigratorCommand::Install { shard, config, from, chunk }) => {
             format!("Install of {shard} under {config}, from {from:?} to {:?}", chunk.next)
         }
-        Command::Migrator(MigratorCommand::Freeze { shard, config }) => {
+        Command::Migrator(
+            MigratorCommand::Freeze { shard, config }
+            | MigratorCommand::FreezeWithin { shard, config, .. },
+        ) => {
             format!("Freeze of {shard} under {config}")
         }
         Command::Migrator(other) => format!("{other:?}"),

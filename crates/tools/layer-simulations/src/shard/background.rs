@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use paxosrsm::{
-    Members,
+    ClusterVersion, Members,
+    clerk::AttemptResult,
     message::{ClientRequest, Request},
 };
 use protocol::{Gid, NodeId};
@@ -16,7 +17,7 @@ use shardkv::{
 use shardmaster::{Command, LIFETIME_TICKS};
 
 use super::{
-    Io, ShardedStore,
+    Callback, Io, ShardedStore,
     node::{gid_of, idempotent},
     process::Process,
 };
@@ -95,5 +96,19 @@ impl LocalReplica for Process {
     fn call(&self, request: ClientRequest, timeout: Duration) -> BoxFuture<'_, Option<Bytes>> {
         let node = self.node.expect("the process runs on a node");
         self.call(Some(vec![node]), request, timeout).map(Result::ok).boxed()
+    }
+
+    fn admits(&self, bytes: u64) -> BoxFuture<'_, bool> {
+        let node = self.node.expect("the process runs on a node");
+        self.wait_for(move |store, io, done| {
+            let callback: Callback<_> = Box::new(|_, _, result| {
+                let _ = done.send(matches!(result, AttemptResult::Done { .. }));
+            });
+            store.ask_own_replica(io, node, Request::AskForSpace(bytes), callback);
+        })
+    }
+
+    fn version(&self) -> ClusterVersion {
+        self.version
     }
 }

@@ -63,7 +63,7 @@ impl ShardedStore {
     fn add_client_with(&mut self, node: Option<NodeId>, limits: Limits, epoch: Duration) -> usize {
         let index = self.clients.len();
         let seed = self.rng.next_u64();
-        let process = self.executor.process(index, node, epoch);
+        let process = self.executor.process(index, node, epoch, self.params.version);
         let shardkv = shardkv::Client::in_environment(process.clone(), limits, seed);
         self.clients.push(Client {
             #[cfg(feature = "txn2pc")]

@@ -9,6 +9,7 @@
 //!   ahead. At the end all have expired.
 
 mod backups;
+mod full_store;
 mod watchers;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -51,6 +52,9 @@ pub(super) struct Datastore;
 
 impl Extension for Datastore {
     fn start(&self, store: &mut ShardedStore, io: &mut Io) {
+        if store.params.is_filled {
+            store.start_filling(io);
+        }
         if store.params.txn_clients == 0 {
             return;
         }
@@ -90,7 +94,10 @@ impl Extension for Datastore {
     /// Checks that all clients have finished, all leases have expired, and the mirrors are complete.
     fn check_quiescent(&self, store: &ShardedStore, view: &ClusterView<'_, Node>) -> CheckResult {
         if store.data_model.running > 0 {
-            return Err("a listing, a backup or a lease is still pending".into());
+            return Err(
+                "a listing, a backup, a lease or the way out of a full store is still pending"
+                    .into(),
+            );
         }
 
         let stored: Entries = view

@@ -1,7 +1,7 @@
 //! Gives the replicas of the groups a small limit of memory, and checks that they keep it.
 //!
 //! - **Bounded memory:** a state exceeds its limit by no more than the reserve, the limit of the bulky
-//!   results, `MAX_OVERSHOOT_BYTES`, and what has arrived with shards after their freeze.
+//!   results, and `MAX_OVERSHOOT_BYTES`. Its keys alone exceed it only by the last. That includes the shards that arrive.
 //! - **Restart:** a state that is read from its snapshot takes at most [`HEAP_FACTOR`] times the memory that
 //!   the running one reports. So a replica that was within its limit can start again.
 
@@ -42,6 +42,8 @@ pub type HeapMeter = fn(&mut dyn FnMut()) -> i64;
 pub struct MemoryParams {
     /// The size of the state at which writes are refused.
     pub data_limit_bytes: u64,
+    /// The limit of group 1 is so many times larger.
+    pub first_group_factor: u64,
     /// The time from which there is no limit, so that all migrations can end.
     pub until: Time,
     /// The share of the large transactions that write, per mille. The others read or delete.
@@ -54,15 +56,12 @@ pub struct MemoryParams {
 pub(super) struct Measurements {
     /// What the simulation knows of each running replica.
     pub(super) replicas: BTreeMap<NodeId, Measured>,
-    /// For each group, the memory of the chunks that its leaders could not refuse.
-    late_chunk_bytes: BTreeMap<Gid, u64>,
 }
 
 #[derive(Default)]
 pub(super) struct Measured {
     bytes: u64,
     overhead: Overhead,
-    late_chunk_bytes: u64,
     applied: Slot,
     /// The index at which the heap is measured next.
     next_heap_check: Slot,
@@ -104,7 +103,7 @@ impl ShardedStore {
             if let Some(params) = &self.params.memory
                 && io.now < params.until
             {
-                memory = Some(measured.within(params));
+                memory = Some(measured.within(params, node));
             }
         }
 
@@ -128,21 +127,29 @@ impl ShardedStore {
         measured.bytes = machine.usage().memory_bytes();
         measured.overhead = machine.usage().overhead;
 
-        // Every replica counts the same chunks, from its own start on. So the sum may be too high.
-        let late_chunks = machine.group().map_or(0, |group| group.transfers().late_chunk_bytes);
-        let of_group = self.memory.late_chunk_bytes.entry(gid_of(node)).or_default();
-        *of_group += late_chunks.saturating_sub(measured.late_chunk_bytes);
-        measured.late_chunk_bytes = late_chunks;
-
-        let memory = measured.within(params);
+        let memory = measured.within(params, node);
         if now < params.until && memory.data_bytes >= memory.data_limit_bytes {
             self.probes.hit("limit of memory reached");
             let bound = memory.data_limit_bytes
                 + memory.reserve_bytes()
                 + self.params.limits.max_result_bytes()
-                + MAX_OVERSHOOT_BYTES
-                + *of_group;
-            if memory.data_bytes > bound {
+                + MAX_OVERSHOOT_BYTES;
+            // The clients that fill a store are few and never crash, so only their refused writes could take so much.
+            if self.params.is_filled
+                && memory.overhead.session_bytes > memory.reserve_bytes() / 4 * 3
+            {
+                return Err(format!(
+                    "way out: sessions and aborts leave {node} no room for deletes: {memory:?}"
+                ));
+            }
+            let keys = machine.usage().data_bytes;
+            if keys > memory.data_limit_bytes + MAX_OVERSHOOT_BYTES {
+                return Err(format!(
+                    "bounded memory: the keys of {node} take {keys} bytes: {memory:?}"
+                ));
+            }
+            // A reservation stays whole while it is being filled, so it would count twice.
+            if memory.data_bytes - machine.usage().reserved_bytes > bound {
                 return Err(format!("bounded memory: {node} is above {bound} bytes: {memory:?}"));
             }
         }
@@ -158,13 +165,14 @@ impl ShardedStore {
 }
 
 impl Measured {
-    fn within(&self, params: &MemoryParams) -> MemoryUse {
+    fn within(&self, params: &MemoryParams, node: NodeId) -> MemoryUse {
+        let factor = if gid_of(node) == Gid(1) { params.first_group_factor } else { 1 };
         MemoryUse {
             resident_bytes: 0,
             limit_bytes: UNLIMITED_BYTES,
             data_bytes: self.bytes,
             overhead: self.overhead,
-            data_limit_bytes: params.data_limit_bytes,
+            data_limit_bytes: factor * params.data_limit_bytes,
         }
     }
 }

@@ -128,6 +128,20 @@ impl ShardedStore {
         request_id
     }
 
+    /// Gives a replica a request from a task in its own process.
+    pub(super) fn ask_own_replica(
+        &mut self,
+        io: &mut Io,
+        node: NodeId,
+        request: Request<paxos::core::Request>,
+        callback: Callback<AttemptResult>,
+    ) {
+        let request_id = self.pending.add(Some(node), callback);
+        self.pending.in_transit.remove(&request_id);
+        self.complete(io, self.params.workload.timeout, request_id, AttemptResult::NoReply);
+        io.request(Duration::ZERO, node, request_id, request);
+    }
+
     /// Hands a request to its receiver, unless the request is lost or the receiver is down.
     fn deliver(&mut self, io: &mut Io, from: Option<NodeId>, attempt: Attempt, request_id: u64) {
         let Attempt { to, request, .. } = attempt;

@@ -3,6 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use group_simulation::GroupParams;
+use paxosrsm::ClusterVersion;
 use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::Scheme;
 use simulator::{Fault, FaultPlan};
@@ -30,10 +31,13 @@ pub struct Params {
     /// Whether all groups join at the start and stay, so that only single shards move.
     pub has_fixed_groups: bool,
     pub limits: StoreLimits,
+    pub version: ClusterVersion,
     /// The time since 1970 at which the run begins. If it is zero, the replicas are not told the time.
     pub epoch: Duration,
     pub full_disks: Option<FullDisks>,
     pub memory: Option<MemoryParams>,
+    /// Whether clients of `datastore` fill the groups to their limit of memory, and empty them at the end.
+    pub is_filled: bool,
     pub outage: Option<Outage>,
     /// The share of clients that let their id expire instead of renewing it, per mille.
     pub expiring_client_rate: u64,
@@ -80,9 +84,11 @@ impl Params {
             change_interval: None,
             has_fixed_groups: false,
             limits: StoreLimits::DEFAULT,
+            version: ClusterVersion::NEWEST,
             epoch: Duration::ZERO,
             full_disks: None,
             memory: None,
+            is_filled: false,
             outage: None,
             expiring_client_rate: 0,
             txn_clients: 0,
@@ -142,6 +148,31 @@ impl Params {
         Self { layer: Layer::Datastore, epoch, ..Self::with_transactions(seed) }
     }
 
+    /// Draws random parameters with clients that fill all groups, while single shards move.
+    #[cfg(feature = "datastore")]
+    pub fn with_full_store(seed: u64, heap_meter: Option<HeapMeter>) -> Self {
+        let mut rng = Rng::new(seed).fork(0xF0_11);
+        let drawn = Self::from_seed(seed);
+        // A few shards grow large, and with many each transaction leaves more records.
+        let (shards, first_group_factor) = rng.pick(&[(6, 4), (48, 1)]);
+        let mut params = Self::new(3, drawn.group.replicas, shards);
+        params.layer = Layer::Datastore;
+        params.is_filled = true;
+        params.has_fixed_groups = true;
+        params.change_interval = Some(Duration::from_millis(300 << rng.below(3)));
+        params.workload = WorkloadParams { clients: 1, loss: 0, ..drawn.workload };
+        params.group.snapshot_bytes = 2 << 20;
+        params.limits.txn2pc.max_result_bytes = 16 << 10;
+        params.memory = Some(MemoryParams {
+            data_limit_bytes: 2 << 20,
+            first_group_factor,
+            until: Time(u64::MAX),
+            put_rate: 0,
+            heap_meter,
+        });
+        params
+    }
+
     /// Adds a small limit of memory to parameters with transactions, and large transactions that reach it.
     #[cfg(feature = "txn2pc")]
     pub fn with_memory_limit(mut self, seed: u64, heap_meter: Option<HeapMeter>) -> Self {
@@ -150,6 +181,7 @@ impl Params {
         let put_rate = rng.pick(&[0, 300, 700, 700]);
         self.memory = Some(MemoryParams {
             data_limit_bytes,
+            first_group_factor: 1,
             // Little headroom slows the writes down, so filling it takes longer than the usual run.
             until: Time::ZERO.plus(3 * FAULT_PHASE),
             put_rate,
@@ -165,6 +197,8 @@ impl Params {
             self.txn_crash_rate = 300;
         }
 
+        // The older version has no reservations.
+        self.version = ClusterVersion::NEWEST;
         // These states are large, and the run must not spend its time on their snapshots and chunks.
         self.group.snapshot_bytes = self.group.snapshot_bytes.max(64 << 10);
         self.limits.shardkv.max_chunk_bytes = self.limits.shardkv.max_chunk_bytes.max(8 << 10);
@@ -205,6 +239,9 @@ impl Params {
             let period = start..start.plus(FAULT_PHASE / 2);
             params.full_disks = Some(FullDisks { gid: Gid(2), period });
         }
+        if rng.chance(200) {
+            params.version = ClusterVersion::V1;
+        }
         params
     }
 
@@ -225,6 +262,8 @@ impl Params {
 }
 
 pub const FAULT_PHASE: Duration = Duration::from_millis(2000);
+/// The time for which clients [fill](Params::is_filled) the groups.
+const FILLING_PHASE: Duration = Duration::from_secs(18);
 
 /// Draws the fault plan for `seed`. Most plans target one group, because the same number of faults
 /// spread over all nodes would rarely overlap within a group.
@@ -236,6 +275,7 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
         _ => params.members(Gid(rng.below(u64::from(params.groups) + 1) as u32)),
     };
     let fault_phase = match &params.memory {
+        Some(_) if params.is_filled => FILLING_PHASE,
         Some(memory) => memory.until.since(Time::ZERO),
         None => FAULT_PHASE,
     };

@@ -239,7 +239,9 @@ impl LayerPresenter for Shardkv {
 
         let clause = match Command::decode(bytes)? {
             Command::Migrator(MigratorCommand::Reconfigure(map)) => format!("adopts {}", map.num),
-            Command::Migrator(MigratorCommand::Freeze { shard, .. }) if !serves(shard) => {
+            Command::Migrator(
+                MigratorCommand::Freeze { shard, .. } | MigratorCommand::FreezeWithin { shard, .. },
+            ) if !serves(shard) => {
                 format!("stops serving {shard}")
             }
             Command::Migrator(MigratorCommand::Install { shard, .. }) => {
@@ -369,14 +371,17 @@ fn command_label(command: &Command) -> Label {
         Command::Migrator(MigratorCommand::Reconfigure(map)) => {
             request(map.num.to_string(), rules::ADOPT_CONFIG)
         }
-        Command::Migrator(MigratorCommand::Freeze { shard, .. }) => {
-            request(format!("Freeze {shard}"), rules::FREEZE)
-        }
+        Command::Migrator(
+            MigratorCommand::Freeze { shard, .. } | MigratorCommand::FreezeWithin { shard, .. },
+        ) => request(format!("Freeze {shard}"), rules::FREEZE),
         Command::Migrator(MigratorCommand::Install { shard, .. }) => {
             request(format!("Install {shard}"), rules::COPY)
         }
         Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
             request(format!("Drop {shard}"), rules::DROP)
+        }
+        Command::Migrator(MigratorCommand::Reserve { shard, .. }) => {
+            other(&format!("Reserve {shard}"))
         }
         Command::Migrator(command) => other(&format!("{command:?}")),
     }

@@ -21,7 +21,7 @@ use futures_util::{
 };
 use net::Retries;
 use paxosrsm::{
-    Codec,
+    ClusterVersion, Codec,
     clerk::{Attempt, AttemptResult},
     message::ClientRequest,
     sessions,
@@ -70,11 +70,13 @@ impl Executor {
         client: usize,
         node: Option<NodeId>,
         epoch: Duration,
+        version: ClusterVersion,
     ) -> Arc<Process> {
         Arc::new(Process {
             client,
             node,
             epoch,
+            version,
             jobs: self.sender.clone(),
             now: Arc::clone(&self.now),
             // Each client counts from its own base, so that no two clients share a nonce.
@@ -138,6 +140,7 @@ pub(super) struct Process {
     pub client: usize,
     /// The node on which the process runs, if any.
     pub node: Option<NodeId>,
+    pub version: ClusterVersion,
     epoch: Duration,
     jobs: mpsc::Sender<Job>,
     now: Arc<AtomicU64>,
@@ -162,7 +165,7 @@ impl Process {
     }
 
     /// Runs `job` at this instant, and waits until a result is put into the sender that `job` gets.
-    fn wait_for<T: Send + 'static>(
+    pub(super) fn wait_for<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut ShardedStore, &mut Io, oneshot::Sender<T>) + Send + 'static,
     ) -> BoxFuture<'static, T> {

@@ -2,13 +2,16 @@
 //!
 //! The keys that begin with 2 are in group 1, and those with 4 in group 3.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use layer_simulations::{
-    shard::{node::Machine, script::ShardedCluster},
+    Layer,
+    scenarios::NO_LOSS,
+    shard::{Params, node::Machine, params::FullDisks, script::ShardedCluster},
     sim_cluster::scenario,
 };
 use paxosrsm::{Codec, Metered};
+use protocol::Time;
 use txn2pc::{GlobalTxnStatus, Limits, Op};
 
 use super::outages::{silence, start, status, write, write_without_outcome};
@@ -82,4 +85,29 @@ fn unknown_transaction_stays_open_but_does_not_hold_back_the_later_ones() {
         cluster.run_for(3 * INTERVAL);
         assert_eq!(status(&mut cluster, client, &handle), Some(GlobalTxnStatus::Aborted));
     });
+}
+
+#[test]
+fn busy_client_closes_its_transactions_while_a_full_group_refuses_them() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, _]) = start_with_full_group(seed);
+        for _ in 0..30 {
+            assert_matches!(
+                write(&mut cluster, client, &["2 new"]),
+                Err(txn2pc::Error::Store(shardkv::Error::NoSpace(_)))
+            );
+            cluster.run_for(INTERVAL / 10);
+        }
+        assert!(count_closes(&cluster) > 0);
+    });
+}
+
+/// Starts a store in which the disks of group 1 are full.
+fn start_with_full_group(seed: u64) -> (ShardedCluster, [usize; 2]) {
+    let full_disks = Some(FullDisks { gid: protocol::Gid(1), period: Time::ZERO..Time(u64::MAX) });
+    let params = Params { layer: Layer::Txn2pc, full_disks, ..Params::new(3, 3, 10) };
+    let mut cluster = ShardedCluster::joined(params, seed, NO_LOSS);
+    cluster.run_for(2 * INTERVAL);
+    let clients = [(); 2].map(|()| cluster.add_txn_clients(1)[0]);
+    (cluster, clients)
 }

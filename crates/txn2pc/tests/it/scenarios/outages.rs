@@ -7,9 +7,10 @@ use std::{assert_matches, time::Duration};
 use layer_simulations::{
     Layer,
     scenarios::NO_LOSS,
-    shard::{Params, script::ShardedCluster},
+    shard::{Params, memory::MemoryParams, script::ShardedCluster},
     sim_cluster::scenario,
 };
+use protocol::Time;
 use shardkv::{ClientId, SeqNum};
 use simulator::b;
 use txn2pc::{Error, GlobalTxnStatus, Limits, Op, ShardId, TxnHandle, TxnId, layer::Outcome};
@@ -318,5 +319,36 @@ fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
         let statuses = handles.map(|handle| status(&mut cluster, client, &handle));
         let aborted = Some(GlobalTxnStatus::Aborted);
         assert_eq!(statuses, [Some(GlobalTxnStatus::Forgotten), aborted, aborted]);
+    });
+}
+
+#[test]
+fn at_the_limit_of_unfinished_transactions_none_spans_groups_while_one_cannot_record_aborts() {
+    scenario(1, |seed| {
+        // Only group 1 has any memory.
+        let memory = MemoryParams {
+            data_limit_bytes: 1,
+            first_group_factor: 1 << 30,
+            until: Time(u64::MAX),
+            put_rate: 0,
+            heap_meter: None,
+        };
+        let mut params =
+            Params { layer: Layer::Txn2pc, memory: Some(memory), ..Params::new(3, 3, 10) };
+        params.limits.txn2pc.max_unfinished = 1;
+        let mut cluster = ShardedCluster::joined(params, seed, NO_LOSS);
+        let client = cluster.add_txn_clients(1)[0];
+        assert_eq!(write(&mut cluster, client, &["2"]), Ok(()));
+
+        cluster.silence_group(3);
+        write_without_outcome(&mut cluster, client, &["4"]);
+        cluster.start_group(3);
+        cluster.run_for(Duration::from_secs(5));
+
+        let logged = cluster.applied_commands(1).count();
+        let refused = write(&mut cluster, client, &["2", "3"]);
+        assert_matches!(refused, Err(Error::Store(shardkv::Error::NoSpace(_))));
+        assert_eq!(cluster.applied_commands(1).count(), logged, "the transaction has started");
+        assert_eq!(write(&mut cluster, client, &["2"]), Ok(()));
     });
 }

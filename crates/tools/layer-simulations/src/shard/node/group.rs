@@ -103,8 +103,6 @@ pub struct Transfers {
     migrated_requests: BTreeSet<RequestId>,
     /// The number of retries of `migrated_requests` at this group.
     pub retries_after_migration: u64,
-    /// The memory of the chunks that may have followed a freeze, which no leader refuses.
-    pub late_chunk_bytes: u64,
 }
 
 /// A state machine whose transfers are recorded at the moment of each freeze and completed install.
@@ -163,19 +161,11 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
         }
 
         match command {
-            Some(Command::Migrator(MigratorCommand::Freeze { shard, config })) => {
-                self.apply_transfer(bytes, shard, config)
-            }
-            Some(Command::Migrator(MigratorCommand::Install { shard, config, .. })) => {
-                let is_late_chunk = self.needed_space(bytes) == Space::None;
-                let bytes_before = self.usage().memory_bytes();
-                let response = self.apply_transfer(bytes, shard, config);
-                if is_late_chunk {
-                    self.transfers.late_chunk_bytes +=
-                        self.usage().memory_bytes().saturating_sub(bytes_before);
-                }
-                response
-            }
+            Some(Command::Migrator(
+                MigratorCommand::Freeze { shard, config }
+                | MigratorCommand::FreezeWithin { shard, config, .. }
+                | MigratorCommand::Install { shard, config, .. },
+            )) => self.apply_transfer(bytes, shard, config),
             _ => apply(&mut self.machine, bytes),
         }
     }
