@@ -280,7 +280,8 @@ impl Server {
         // Services rely on the node id. This comes first, because even a refused node has effects.
         if hello.node.is_some() && role < Role::Node {
             let refusal = ConnectionRefusal::Denied(Denied(Role::Node));
-            if !is_early {
+            // No member has the id 0. That caller has taken this node for a new one, as it was a moment ago.
+            if !is_early && hello.node != Some(NodeId(0)) {
                 self.log_refusal(Some(&hello), &refusal);
             }
             return Err(refusal);

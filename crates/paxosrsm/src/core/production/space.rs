@@ -36,8 +36,9 @@ const MAX_WRITE_AMPLIFICATION: u64 = 32;
 /// MiB of state.
 const FULL_SNAPSHOT_INTERVALS: u64 = 100;
 /// Data that clients cannot delete may take as much as the headroom, or the state's size divided by
-/// this. So a full store keeps some, and an empty one does not stay full.
-const SHRINKABLE_DIVISOR: u64 = 16;
+/// this. So a full store keeps some, and an empty one does not stay full. Deletes add to such data, and
+/// free nothing until it has reached this size.
+const SHRINKABLE_DIVISOR: u64 = 64;
 
 /// A follower reports its headroom at once when any of this changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -283,8 +284,8 @@ impl<C: Consensus> Replica<C> {
             if lacks_report { self.space.unreported_intervals.saturating_add(1) } else { 0 };
         self.space.unreported_intervals = waited;
 
-        // Deletes in a full store make such data grow, and it must not use up the reserve. With twice of
-        // what is left, an untouched reserve allows as much as the divisor does.
+        // Deletes in a full store make such data grow, and it must not use up the reserve. An
+        // untouched reserve allows more than the divisor does.
         let when_full = (self.state_bytes() / SHRINKABLE_DIVISOR).min(reserve.saturating_mul(2));
         let max_bytes = headroom.max(when_full);
 

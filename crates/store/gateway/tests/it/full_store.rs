@@ -32,7 +32,7 @@ async fn refused_delete_says_how_long_to_wait_and_a_flush_passes() {
     assert_eq!(redis.call("mset a 1 b 2").await, "+OK");
 
     limit.store(EXHAUSTED_BYTES, Relaxed);
-    within_timeout(async { while !redis.call("del missing").await.contains("OOM") {} }).await;
+    within_timeout(async { while !redis.call("append a x").await.contains("OOM") {} }).await;
     let refusal = redis.call("del a").await;
     assert!(refusal.contains("out of space") && refusal.contains(DELETE_REFUSED_HINT), "{refusal}");
     let mut http = Http::connect(served.http).await;

@@ -380,9 +380,6 @@ fn command_label(command: &Command) -> Label {
         Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
             request(format!("Drop {shard}"), rules::DROP)
         }
-        Command::Migrator(MigratorCommand::Reserve { shard, .. }) => {
-            other(&format!("Reserve {shard}"))
-        }
         Command::Migrator(command) => other(&format!("{command:?}")),
     }
 }
@@ -414,6 +411,7 @@ fn result_label(result: &QueryResult) -> Label {
         QueryResult::WrongGroup(_) => wrong_group(),
         QueryResult::Chunk(chunk) => Label::new(Tone::Yes, chunk_text(chunk)),
         QueryResult::ConfigNotReached => not_yet(),
+        QueryResult::Rest(_) => Label::new(Tone::Yes, "size of the rest").routine(),
         _ => other_reply(result),
     }
 }

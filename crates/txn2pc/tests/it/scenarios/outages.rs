@@ -325,7 +325,7 @@ fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
 #[test]
 fn at_the_limit_of_unfinished_transactions_none_spans_groups_while_one_cannot_record_aborts() {
     scenario(1, |seed| {
-        // Only group 1 has any memory.
+        // The first key fills any group but the first.
         let memory = MemoryParams {
             data_limit_bytes: 1,
             first_group_factor: 1 << 30,
@@ -338,12 +338,15 @@ fn at_the_limit_of_unfinished_transactions_none_spans_groups_while_one_cannot_re
         params.limits.txn2pc.max_unfinished = 1;
         let mut cluster = ShardedCluster::joined(params, seed, NO_LOSS);
         let client = cluster.add_txn_clients(1)[0];
-        assert_eq!(write(&mut cluster, client, &["2"]), Ok(()));
+        assert_eq!(write(&mut cluster, client, &["2", "3", "4"]), Ok(()));
+        cluster.run_for(Duration::from_secs(3));
 
-        cluster.silence_group(3);
-        write_without_outcome(&mut cluster, client, &["4"]);
-        cluster.start_group(3);
-        cluster.run_for(Duration::from_secs(5));
+        // The refusal comes too late, so only a forced vote can end this transaction.
+        let hasty = cluster.run_async(client, async |client| {
+            let client = client.with_timeout(Duration::from_micros(10));
+            client.txn(on_each_key(&["4"], Op::Put(b("longer")))).await
+        });
+        assert_matches!(hasty, Err(Error::OutcomeUnknown(_)));
 
         let logged = cluster.applied_commands(1).count();
         let refused = write(&mut cluster, client, &["2", "3"]);
