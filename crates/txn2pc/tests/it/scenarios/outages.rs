@@ -342,8 +342,8 @@ fn at_the_limit_of_unfinished_transactions_none_spans_groups_while_one_cannot_re
         cluster.run_for(Duration::from_secs(3));
 
         // The refusal comes too late, so only a forced vote can end this transaction.
-        let hasty = cluster.run_async(client, async |client| {
-            let client = client.with_timeout(Duration::from_micros(10));
+        let hasty = cluster.run_async(client, async |mut client| {
+            client.timeout = Duration::from_micros(10);
             client.txn(on_each_key(&["4"], Op::Put(b("longer")))).await
         });
         assert_matches!(hasty, Err(Error::OutcomeUnknown(_)));
