@@ -2,7 +2,7 @@
 //!
 //! | task | file |
 //! |---|---|
-//! | count the memory of intents and statuses | `account.rs`, `../commit/statuses/production.rs` |
+//! | count the memory of intents and statuses | `account.rs`, `commit/statuses/production.rs` |
 //! | say which commands a full group refuses | `space.rs` |
 //! | discard the large results that are kept for retries | `results.rs` |
 
