@@ -176,18 +176,7 @@ impl Migrator {
                 self.take_step(source, PullStep::Room(RoomStep::Reserve(bytes)), request, requests);
             }
             (RoomStep::Reserve(bytes), MigratorReply::Response(Response::Ok)) => {
-                let freeze = MigratorCommand::FreezeWithin {
-                    shard,
-                    config,
-                    from: pull.cursor.clone(),
-                    bytes,
-                };
-                self.command_old_owner(
-                    source,
-                    PullStep::Room(RoomStep::FreezeWithin),
-                    freeze,
-                    requests,
-                );
+                self.freeze_within(source, RoomStep::FreezeWithin, bytes, requests);
             }
             (
                 RoomStep::FreezeWithin | RoomStep::FreezeWithinReserved,
@@ -212,18 +201,7 @@ impl Migrator {
                 RoomStep::CheckReserved,
                 MigratorReply::QueryResult(QueryResult::Reserved(bytes @ 1..)),
             ) => {
-                let freeze = MigratorCommand::FreezeWithin {
-                    shard,
-                    config,
-                    from: pull.cursor.clone(),
-                    bytes,
-                };
-                self.command_old_owner(
-                    source,
-                    PullStep::Room(RoomStep::FreezeWithinReserved),
-                    freeze,
-                    requests,
-                );
+                self.freeze_within(source, RoomStep::FreezeWithinReserved, bytes, requests);
             }
             _ => {
                 self.pulls.swap_remove(&source);
@@ -243,6 +221,19 @@ impl Migrator {
         let incoming = &migrations.incoming;
         self.catch_ups
             .retain(|source, _| incoming.iter().any(|shard| Source::of(shard) == *source));
+    }
+
+    fn freeze_within(
+        &mut self,
+        source: Source,
+        step: RoomStep,
+        bytes: u64,
+        requests: &mut Requests,
+    ) {
+        let Source { shard, config, .. } = source;
+        let from = self.pulls[&source].cursor.clone();
+        let freeze = MigratorCommand::FreezeWithin { shard, config, from, bytes };
+        self.command_old_owner(source, PullStep::Room(step), freeze, requests);
     }
 
     fn ask_for_rest(&mut self, source: Source, bytes: u64, requests: &mut Requests) {

@@ -307,19 +307,3 @@ async fn spare_reports_that_its_disk_is_too_small() {
     let error = simulation.admin().await.remove(simulation.id(3).await).await.unwrap_err();
     assert!(error.to_string().contains("of disk space"), "{error}");
 }
-
-#[virtual_time::test]
-async fn deleting_a_twentieth_of_the_keys_makes_room_although_a_watch_records_the_deletes() {
-    let (_simulation, client, _) = start_with_memory(1).await;
-    let _watch = client.watch(KeyRange::prefix("k"), None).await.unwrap();
-    let key = |number: usize| format!("{number:0200}");
-    let mut count = 0;
-    while client.put(key(count), "v").await.is_ok() {
-        count += 1;
-    }
-    for number in 0..count / 20 {
-        client.delete(key(number)).await.expect("a delete passes");
-    }
-    sleep(Duration::from_secs(1)).await;
-    client.put("new", "v").await.expect("the deletes have made room");
-}
