@@ -4,7 +4,7 @@
 const Stage = (() => {
   const stage = $("#stage"), elements = new Map();
   // In pixels. An arrow stays `CLEARANCE` away from all that it passes.
-  const NODE_RADIUS = 33, LABEL_HEIGHT = 26, CLEARANCE = 6, MAX_CLIENT_WIDTH = 140, SEARCH_STEP = 14;
+  const NODE_RADIUS = 33, CLEARANCE = 6, MAX_CLIENT_WIDTH = 140, SEARCH_STEP = 14;
   // What a label's place costs, in pixels of distance from its best place.
   const OVERLAP_COST = 10000, CROSSING_COST = 1000, TEXT_CROSSING_COST = 40;
 
@@ -114,8 +114,8 @@ const Stage = (() => {
 
   // Returns the place of a label, which is also the bend of its arrow: near `share` of the way from
   // `a` to `b`, but so that neither the label nor the arrow touches what is `taken`.
-  function findPlace(a, b, share, w, taken, bounds) {
-    const ideal = between(a, b, share), h = LABEL_HEIGHT;
+  function findPlace(a, b, share, { w, h }, taken, bounds) {
+    const ideal = between(a, b, share);
     let best = { ...ideal, w, h, cost: Infinity };
     const consider = (x, y) => {
       if (x < w / 2 || x > bounds.w - w / 2 || y < h / 2 || y > bounds.h - h / 2) return;
@@ -208,7 +208,7 @@ const Stage = (() => {
       shown.title = event.name;
       shown.onclick = () => select({ message: event });
       shown.destination = b;
-      const place = findPlace(a, b, share, shown.offsetWidth, taken, bounds);
+      const place = findPlace(a, b, share, measure(shown), taken, bounds);
       taken.push(place);
       moveTo(shown, place);
       // The arrow leads from the sender through the label to the edge of the receiver.
