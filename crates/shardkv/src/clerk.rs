@@ -248,7 +248,8 @@ impl Clerk {
         let (delay, membership) = match next {
             Next::Send { delay, membership } => (delay, membership),
             Next::FetchMap { newer_than, delay } => return Step::FetchMap { newer_than, delay },
-            Next::Split => return Step::Split,
+            Next::Split if pending.request.can_split() => return Step::Split,
+            Next::Split => return self.finish(pending, Step::OutcomeUnknown),
         };
 
         if let Some(id) = pending.request.assigned_id()

@@ -44,6 +44,11 @@ pub trait Request: Send {
 
     /// Called when an attempt of a command has ended without saying whether it was applied.
     fn on_unknown_outcome(&mut self) {}
+
+    /// Returns whether the caller may repeat it in [parts](crate::clerk::Step::Split). If not, its outcome is unknown.
+    fn can_split(&self) -> bool {
+        true
+    }
 }
 
 /// The destination of a [`Request`].

@@ -84,6 +84,11 @@ impl Request for DeleteRequest {
     fn on_unknown_outcome(&mut self) {
         self.may_have_applied = true;
     }
+
+    /// The parts would not know of the earlier attempt.
+    fn can_split(&self) -> bool {
+        !self.may_have_applied
+    }
 }
 
 /// A query for the presumed owner of some shards.

@@ -4,11 +4,13 @@ use datastore::{
     Command, KeyRange, Response, Scan, Store,
     internals::{DeleteListed, DeleteRequest, MAX_LISTED_KEYS, ShardCommand},
 };
+use layer_simulations::direct::clerk::clerk;
 use layer_suites::{Layer, TestCluster};
 use net::{Caller, Role};
-use paxosrsm::{ClusterVersion, Codec, Metered, StateMachine, memory::Space};
+use paxosrsm::{ClusterVersion, Codec, Metered, StateMachine, clerk::AttemptResult, memory::Space};
 use shardkv::{
     ShardId,
+    clerk::Step,
     layer::{ReplyKind, Request},
     transfer::TransferCursor,
 };
@@ -102,6 +104,24 @@ fn key_that_an_earlier_attempt_may_have_deleted_is_not_left_to_another_delete() 
     request.on_unknown_outcome();
     assert_eq!(kind(&mut request, vec![b("0a")]), ReplyKind::Refused);
     assert_eq!(kind(&mut request, Vec::new()), ReplyKind::Done);
+}
+
+#[test]
+fn deletion_is_repeated_in_parts_only_if_no_attempt_may_have_applied() {
+    use AttemptResult::{NoReply, Unreachable};
+
+    for (result, expected) in [(Unreachable, Step::Split), (NoReply, Step::OutcomeUnknown)] {
+        let mut harness = Harness::new(2, &[1, 2]);
+        harness.assign(1, 1);
+        let mut clerk = clerk(harness.master.latest().clone());
+        let command = Command::DeleteListed(listed().1);
+        let shards = vec![ShardId(0), ShardId(1)];
+        let (mut pending, _) = clerk.submit(DeleteRequest::new(ShardCommand { shards, command }));
+
+        harness.assign(1, 2);
+        clerk.update_map(harness.master.latest().clone());
+        assert_eq!(clerk.on_result(&mut pending, result), expected);
+    }
 }
 
 #[test]
