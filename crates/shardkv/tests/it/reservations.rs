@@ -228,6 +228,21 @@ fn reservation_of_an_earlier_leader_is_used_although_it_has_filled_the_group() {
 }
 
 #[test]
+fn outgrown_reservation_needs_room_only_for_the_difference() {
+    let mut harness = copied();
+    for client in 2..2000 {
+        write(harness.group(1), id(client, 1), put("0", "v"));
+    }
+    let bytes = rest(&mut harness).expect("a rest");
+    reserve(harness.group(2), bytes / 4 * 3);
+
+    migrate(&mut harness, bytes, |_, _| None);
+    assert_eq!(owners(&mut harness), [true, false]);
+    migrate(&mut harness, bytes / 2 * 3, |_, _| None);
+    assert_eq!(owners(&mut harness), [false, true]);
+}
+
+#[test]
 fn full_group_takes_the_chunks_that_shrink_its_copy() {
     let mut harness = copied();
     write(harness.group(1), id(1, 2), kvpaxos::Command::Delete(Bytes::from("0")));

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //!   chunk of changes ─▶ space? ─ no ─▶ frozen? ─ no ─┬─▶ an earlier reservation? ─▶ FreezeWithin
-//!   end of a round ───▶ measure ─▶ space? ─ no ──────┘
-//!                                    └─ yes ─▶ Reserve ─▶ FreezeWithin
+//!   end of a round ───▶ measure ─▶ space? ─ no ──────┘      └─ too small ─▶ space for the difference?
+//!                                    └─ yes ─▶ Reserve ─▶ FreezeWithin        └─ yes ─▶ Reserve ─▶ …
 //! ```
 //!
 //! Before cluster version 2, a plain `Freeze` takes the place of the last two steps. A pull that finds no way on
@@ -83,7 +83,8 @@ pub(in crate::migrator) enum RoomStep {
     AskForRest(u64),
     Reserve(u64),
     FreezeWithin,
-    CheckReserved,
+    CheckReserved { needed: u64 },
+    AskForMore { needed: u64, reserved: u64 },
     FreezeWithinReserved,
 }
 
@@ -170,7 +171,10 @@ impl Migrator {
                 self.fetch(source, requests);
             }
 
-            (RoomStep::AskForRest(bytes), Admitted(version)) if version >= ClusterVersion::V2 => {
+            (
+                RoomStep::AskForRest(bytes) | RoomStep::AskForMore { needed: bytes, .. },
+                Admitted(version),
+            ) if version >= ClusterVersion::V2 => {
                 let reserve = Command::Migrator(MigratorCommand::Reserve { shard, config, bytes });
                 let request = |_| MigratorRequest::LocalCommand(reserve);
                 self.take_step(source, PullStep::Room(RoomStep::Reserve(bytes)), request, requests);
@@ -193,15 +197,26 @@ impl Migrator {
             }
 
             // The space may be lacking only because an earlier pull has reserved it for this shard.
-            (RoomStep::CheckFrozen(_) | RoomStep::AskForRest(_), _) if !pull.is_installing => {
-                let request = |_| MigratorRequest::LocalQuery(Query::Reserved(shard));
-                self.take_step(source, PullStep::Room(RoomStep::CheckReserved), request, requests);
+            (RoomStep::CheckFrozen(_), _) if !pull.is_installing => {
+                self.check_reserved(source, 0, requests)
+            }
+            (RoomStep::AskForRest(needed), _) if !pull.is_installing => {
+                self.check_reserved(source, needed, requests)
             }
             (
-                RoomStep::CheckReserved,
-                MigratorReply::QueryResult(QueryResult::Reserved(bytes @ 1..)),
+                RoomStep::CheckReserved { needed },
+                MigratorReply::QueryResult(QueryResult::Reserved(reserved @ 1..)),
+            ) if needed > reserved => {
+                let step = RoomStep::AskForMore { needed, reserved };
+                self.ask_for_space(source, step, needed - reserved, requests);
+            }
+            // The reservation may lack only a part of the margin.
+            (RoomStep::AskForMore { reserved, .. }, _)
+            | (
+                RoomStep::CheckReserved { .. },
+                MigratorReply::QueryResult(QueryResult::Reserved(reserved @ 1..)),
             ) => {
-                self.freeze_within(source, RoomStep::FreezeWithinReserved, bytes, requests);
+                self.freeze_within(source, RoomStep::FreezeWithinReserved, reserved, requests);
             }
             _ => {
                 self.pulls.swap_remove(&source);
@@ -221,6 +236,16 @@ impl Migrator {
         let incoming = &migrations.incoming;
         self.catch_ups
             .retain(|source, _| incoming.iter().any(|shard| Source::of(shard) == *source));
+    }
+
+    fn check_reserved(&mut self, source: Source, needed: u64, requests: &mut Requests) {
+        let request = |_| MigratorRequest::LocalQuery(Query::Reserved(source.shard));
+        self.take_step(
+            source,
+            PullStep::Room(RoomStep::CheckReserved { needed }),
+            request,
+            requests,
+        );
     }
 
     fn freeze_within(
