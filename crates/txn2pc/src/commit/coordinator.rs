@@ -18,9 +18,11 @@
 //! In two cases the coordinator aborts without that vote: if the group [never got](super::reach) the
 //! transaction, and if the transaction [writes nothing](Coordinator::abandon_if_read_only).
 
+mod production;
+
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{Time, codec};
+use protocol::Time;
 use shardkv::{
     ShardId, ShardMap,
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
@@ -38,9 +40,6 @@ use crate::{
     request::{ShardReply, ShardRequest},
     txn::{AbortReason, MiniTransaction, OpResult, TxnId},
 };
-
-/// The size of a body that a prepare may still hold after its caller has returned, in bytes.
-const MAX_SMALL_BODY_BYTES: u64 = 8 << 10;
 
 /// The context needed to handle the result of a pending request.
 #[derive(Clone, Debug)]
@@ -115,7 +114,7 @@ impl Coordinator {
             start: start.into(),
             ack_at,
             is_read_only: body.is_read_only(),
-            is_large: codec::size(&body) > MAX_SMALL_BODY_BYTES,
+            is_large: production::is_large(&body),
             body,
             key_shards,
             reach: Reach::new(&participants),
@@ -202,23 +201,6 @@ impl Coordinator {
             }
             Some(Purpose::Resolve { .. }) | None => Vec::new(),
         }
-    }
-
-    /// Handles the result of a prepare while votes count.
-    ///
-    /// After a full group has refused its part, the other prepares are awaited. Their groups may be full too, and
-    /// an abort that overtakes a prepare has to be recorded there.
-    fn count_votes(
-        &mut self,
-        shards: Vec<ShardId>,
-        result: RequestResult,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<Call> {
-        if matches!(result, RequestResult::NoSpace(_)) && self.is_preparing() {
-            return Vec::new();
-        }
-        let requests = self.on_prepare_result(shards, result, by_owner);
-        if self.is_voting() && !self.is_preparing() { self.resolve(by_owner) } else { requests }
     }
 
     /// Counts the votes of `shards`, and [decides](Self::decide): commit once all participants have
@@ -418,16 +400,6 @@ impl Coordinator {
             return None;
         }
         self.outcome.as_ref()
-    }
-
-    /// Returns whether the caller may go on: it has its outcome, and no prepare still holds much of its data.
-    /// So a caller that bounds its own data bounds that of its coordinators.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.is_finished() || self.outcome().is_some() && !(self.is_large && self.is_preparing())
-    }
-
-    fn is_preparing(&self) -> bool {
-        self.pending.any(|purpose| matches!(purpose, Purpose::Prepare(_)))
     }
 
     /// Returns whether votes still count, because neither a decision nor a resolver has ended phase 1.
