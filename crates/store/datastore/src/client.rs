@@ -17,7 +17,7 @@ use shardkv::{ShardId, layer::Request};
 
 use crate::{Command, Connections, Error, KeyRange, Response, Version, request::ShardCommand};
 pub use backup::Backup;
-pub use delete::DELETE_REFUSED_HINT;
+pub use delete::delete_refused_hint;
 pub use restore::{Restore, RestoreError, RestoreRefusal};
 
 /// The pause before shards that were not where they were expected are asked for again.

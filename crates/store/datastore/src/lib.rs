@@ -56,7 +56,7 @@ pub mod watch;
 
 pub use backup::{BackupError, BackupSummary};
 pub use client::{
-    Backup, Client, DELETE_REFUSED_HINT, Limits, Restore, RestoreError, RestoreRefusal,
+    Backup, Client, Limits, Restore, RestoreError, RestoreRefusal, delete_refused_hint,
     watch::{Watch, WatchError},
 };
 pub use command::{Command, LAYER, Query, QueryResult, Response};

@@ -575,7 +575,8 @@ impl Client {
                 let has_no_space = matches!(error, datastore::Error::NoSpace(_));
                 let mut error = CliError::from(error);
                 if has_no_space {
-                    error.message += &format!("; {}", datastore::DELETE_REFUSED_HINT);
+                    let hint = datastore::delete_refused_hint("`synod delete --prefix`");
+                    error.message += &format!("; {hint}");
                 }
                 error
             })?,

@@ -14,7 +14,7 @@ use net::{
     limits::{HANDSHAKE_TIMEOUT, MAX_HANDSHAKES},
     tls::{CA_FILE, Certificates, file_names},
 };
-use protocol::ClusterId;
+use protocol::{ClusterId, NodeId};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -171,6 +171,28 @@ async fn each_role_includes_the_lower_ones() {
             Err(error) => assert!(role < Role::Node && error.to_string().contains("role `node`")),
         }
     }
+}
+
+#[test]
+fn client_that_names_a_node_is_logged_unless_it_has_taken_the_server_for_a_new_one() {
+    // A subscriber belongs to the process.
+    simulator::in_own_process(|| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).init();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let authority = Authority::new("ours");
+            let server = echo_service::serve(&*authority.tcp(Role::Node)).await;
+            let network = authority.tcp(Role::Client);
+            for (node, is_logged) in [(0, false), (7, true)] {
+                let hello = Identity::caller(Some(NodeId(node))).hello(INFO_SERVICE);
+                let error = fetch_info(&*network, &server.addr, &hello, TIMEOUT).await.unwrap_err();
+                assert!(error.is_denied(), "{error:?}");
+                let log = fs::read_to_string(file.path()).unwrap();
+                assert_eq!(log.contains("refused a connection"), is_logged, "{log}");
+            }
+        });
+    });
 }
 
 #[tokio::test]

@@ -16,9 +16,15 @@ use crate::{
 /// The size of the keys at which a command is complete, in bytes.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// What to tell a user whose delete was refused with [`Error::NoSpace`].
-pub const DELETE_REFUSED_HINT: &str = "the records of earlier clients have used up the room for deletes, and \
-    expire within 30 minutes; `synod delete --prefix` and FLUSHDB need no such room";
+/// Returns what to tell a user whose delete was refused with [`Error::NoSpace`]. `bulk_delete` is the name of
+/// [`Client::delete_listed`] in that user's interface.
+#[must_use]
+pub fn delete_refused_hint(bulk_delete: &str) -> String {
+    format!(
+        "the records of earlier clients have used up the room for deletes, and expire within 30 minutes; \
+         {bulk_delete} needs no such room"
+    )
+}
 
 impl Client {
     /// Deletes keys that a [scan](Self::scan) has returned with these versions, not atomically. It leaves no

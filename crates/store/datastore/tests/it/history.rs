@@ -9,12 +9,12 @@ use datastore::{
     internals::{BackupCommand, BackupId},
     watch::{Changes, ChangesQuery},
 };
-use paxosrsm::{Metered, StateMachine};
+use paxosrsm::{Metered, StateMachine, message::Request};
 use shardkv::{Gid, ShardId, transfer::TransferCursor};
 use simulator::b;
 use txn2pc::Op;
 
-use crate::fixture::{Ending, Harness, decide, exec, prepare, put};
+use crate::fixture::{Ending, Harness, Leader, decide, exec, prepare, put, write};
 
 fn start_watch(group: &mut Store, shards: &[u16]) {
     let response = group.apply(Command::StartWatch(shards.iter().copied().map(ShardId).collect()));
@@ -145,6 +145,24 @@ fn shrinking_cuts_the_largest_history_and_waits_for_the_end_of_a_pause() {
     assert!(group.usage().freed_bytes > 2000);
     assert!(changes(group, &[(0, 1)]).is_compacted);
     assert_eq!(versions(&changes(group, &[(1, 0), (0, 2)])), [1, 3]);
+}
+
+/// A delete adds to the history what it frees, until the history has reached its share.
+#[test]
+fn full_group_keeps_a_history_of_at_most_two_percent_of_its_data() {
+    let mut harness = Harness::new(1, &[1]);
+    start_watch(harness.group(1), &[0]);
+    let mut leader = Leader::new(harness.group(1));
+    for client in 1..=300 {
+        let put = kvpaxos::Command::Put(b(&format!("0 {client}")), vec![7; 2000].into());
+        leader.send(&write(client, put));
+    }
+
+    leader.0.call(None, Request::Headroom { disk: 0, memory: None });
+    leader.0.sync();
+    let usage = leader.store().usage();
+    let per_mille = usage.overhead.cache_bytes * 1000 / usage.data_bytes;
+    assert!((10..=20).contains(&per_mille), "{usage:?}");
 }
 
 #[test]

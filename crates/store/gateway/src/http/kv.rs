@@ -138,7 +138,8 @@ async fn write(
     let update = async move { client.update(key, compares, ops).await };
     match permit.run(update).await {
         Err(error @ datastore::Error::NoSpace(_)) if is_delete => {
-            Err(Error::unavailable(format!("{error}; {}", datastore::DELETE_REFUSED_HINT)))
+            let hint = datastore::delete_refused_hint("`synod delete --prefix`");
+            Err(Error::unavailable(format!("{error}; {hint}")))
         }
         result => result?.map_err(precondition_failed),
     }

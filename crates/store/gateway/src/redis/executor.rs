@@ -11,7 +11,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use datastore::{DELETE_REFUSED_HINT, Timestamp, Version};
+use datastore::{Timestamp, Version, delete_refused_hint};
 use tokio::task::JoinHandle;
 use txn2pc::{
     AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, Op, OpResult, TxnHandle,
@@ -170,7 +170,7 @@ impl Executor {
             Err(Failure::Store(Error::Store(error @ datastore::Error::NoSpace(_))))
                 if is_delete =>
             {
-                Reply::Error(format!("OOM {error}; {DELETE_REFUSED_HINT}"))
+                Reply::Error(format!("OOM {error}; {}", delete_refused_hint("FLUSHDB")))
             }
             Err(Failure::Store(error)) => self.write_failure(error, writes.iter().flatten()),
             Err(Failure::Busy(busy)) => busy.into(),

@@ -5,7 +5,6 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use datastore::DELETE_REFUSED_HINT;
 use gateway::users::Users;
 use paxosrsm::memory::MemoryLimit;
 
@@ -34,9 +33,12 @@ async fn refused_delete_says_how_long_to_wait_and_a_flush_passes() {
     limit.store(EXHAUSTED_BYTES, Relaxed);
     within_timeout(async { while !redis.call("append a x").await.contains("OOM") {} }).await;
     let refusal = redis.call("del a").await;
-    assert!(refusal.contains("out of space") && refusal.contains(DELETE_REFUSED_HINT), "{refusal}");
+    assert!(
+        refusal.contains("out of space") && refusal.contains("30 minutes; FLUSHDB"),
+        "{refusal}"
+    );
     let mut http = Http::connect(served.http).await;
-    http.call("DELETE /v1/kv/a", "").await.assert_error(503, DELETE_REFUSED_HINT);
+    http.call("DELETE /v1/kv/a", "").await.assert_error(503, "30 minutes; `synod delete --prefix`");
 
     assert_eq!(redis.call("flushall").await, "+OK");
     assert_eq!(redis.call("dbsize").await, ":0");

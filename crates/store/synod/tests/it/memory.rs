@@ -8,11 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use process_cluster::Topology;
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, NODES, TIMEOUT, TestCluster,
         assert_fails, assert_ok, command, exit_code, lacks_linux, run, stderr, stdout, tempdir,
         wait_until,
     },
@@ -67,6 +68,41 @@ fn full_nodes_stay_within_their_memory_restart_and_delete() {
     }
     wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
     assert_peaks_below_limit(&store);
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn delete_by_prefix_frees_a_node_whose_reserve_the_sessions_of_clients_have_used_up() {
+    const KEYS: usize = 300_000;
+    /// Most of so few keys are in different shards, so each leaves a session that is larger than the key.
+    const KEYS_PER_CLIENT: usize = 100;
+    let mut store = TestCluster::unstarted(Topology::Start(1));
+    store.variables.push(("SYNOD_MEMORY", "256MiB".into()));
+    let store = store.started();
+    let keys: Vec<String> = (0..KEYS).map(|number| format!("small/{number}")).collect();
+    assert_ok(&store.run_with_stdin("load -", &(keys.join("\tv\n") + "\tv\n")));
+    let connect =
+        async || cluster::Client::connect(store.client_addr()).await.unwrap().with_timeout(TIMEOUT);
+
+    let writer = connect().await;
+    let value: &str = "v".repeat(500_000).leak();
+    let mut values = 0;
+    for keys in keys.chunks(KEYS_PER_CLIENT) {
+        // The node stays full, even if only its resident memory has made it refuse a value.
+        while writer.put(format!("large/{values}"), value).await.is_ok() {
+            values += 1;
+        }
+        let client = connect().await;
+        let deletes = join_all(keys.iter().map(|key| client.delete(key.clone()))).await;
+        if deletes.iter().all(Result::is_err) {
+            break;
+        }
+    }
+    let hint = "expire within 30 minutes; `synod delete --prefix`";
+    assert_fails(&store.run("delete large/0"), EXIT_REFUSED, hint);
+
+    store.run_ok("delete --prefix large/");
+    wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
 }
 
 #[test]

@@ -7,7 +7,9 @@ use std::{assert_matches, time::Duration};
 use layer_simulations::{
     Layer,
     scenarios::NO_LOSS,
-    shard::{Params, node::Machine, params::FullDisks, script::ShardedCluster},
+    shard::{
+        Params, memory::MemoryParams, node::Machine, params::FullDisks, script::ShardedCluster,
+    },
     sim_cluster::scenario,
 };
 use paxosrsm::{Codec, Metered};
@@ -99,6 +101,29 @@ fn busy_client_closes_its_transactions_while_a_full_group_refuses_them() {
             cluster.run_for(INTERVAL / 10);
         }
         assert!(count_closes(&cluster) > 0);
+    });
+}
+
+#[test]
+fn client_closes_its_older_transactions_if_a_group_has_no_room_to_list_the_open_one() {
+    scenario(1, |seed| {
+        // The first key fills a group and its reserve.
+        let memory = MemoryParams {
+            data_limit_bytes: 1,
+            first_group_factor: 1,
+            until: Time(u64::MAX),
+            put_rate: 0,
+            heap_meter: None,
+        };
+        let params = Params { layer: Layer::Txn2pc, memory: Some(memory), ..Params::new(3, 3, 10) };
+        let mut cluster = ShardedCluster::joined(params, seed, NO_LOSS);
+        let client = cluster.add_txn_clients(1)[0];
+        assert_eq!(write(&mut cluster, client, &["2"]), Ok(()));
+        let _open = cluster.run_async(client, async |client| client.shardkv().open_request().await);
+        assert_eq!(write(&mut cluster, client, &["3"]), Ok(()));
+
+        cluster.run_for(3 * INTERVAL);
+        assert_eq!(count_closes(&cluster), 1);
     });
 }
 
