@@ -294,6 +294,7 @@ impl SystemUnderTest for ShardedStore {
 
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         self.hosts.on_start(node, &mut self.probes);
+        self.hosts.end_pause(node, self.now());
         self.leaders.remove(&node);
 
         let core = self.recover_node(node, seed, records);
@@ -338,6 +339,7 @@ impl SystemUnderTest for ShardedStore {
     }
 
     fn on_output(&mut self, node: NodeId, output: Output, io: &mut Io) {
+        self.measure_new_replica(io, node);
         if let Output::Notification(notification) = &output {
             for extension in self.extensions() {
                 extension.on_notification(self, node, notification);

@@ -41,6 +41,8 @@ pub struct Hosts {
     /// Each fault with its time.
     pub faults: Vec<(Time, Fault)>,
     fault_phase_end: Time,
+    /// The pauses of a node that began before this time are over.
+    restarted_at: BTreeMap<NodeId, Time>,
 }
 
 impl Hosts {
@@ -51,6 +53,7 @@ impl Hosts {
             down: BTreeSet::new(),
             faults: plan.faults.clone(),
             fault_phase_end: plan.fault_phase_end,
+            restarted_at: BTreeMap::new(),
         }
     }
 
@@ -63,13 +66,21 @@ impl Hosts {
         self.down.remove(&node);
     }
 
+    /// Notes that `node` has restarted at the time `now`, which ends a pause.
+    pub fn end_pause(&mut self, node: NodeId, now: Time) {
+        self.restarted_at.insert(node, now);
+    }
+
     /// Returns how much longer `node` is paused, or `None` if it is not paused.
     pub fn remaining_pause(&self, node: NodeId, now: Time) -> Option<Duration> {
-        let latest = self.faults.iter().rev().find_map(|(at, fault)| match fault {
-            Fault::Pause(paused, length) if *paused == node && *at <= now => Some(at.plus(*length)),
+        let (began, length) = self.faults.iter().rev().find_map(|(at, fault)| match fault {
+            Fault::Pause(paused, length) if *paused == node && *at <= now => Some((*at, *length)),
             _ => None,
         })?;
-        let until = latest.min(self.fault_phase_end);
+        if self.restarted_at.get(&node).is_some_and(|restart| began < *restart) {
+            return None;
+        }
+        let until = began.plus(length).min(self.fault_phase_end);
         if until > now { Some(until.since(now)) } else { None }
     }
 

@@ -37,7 +37,6 @@ impl ShardedStore {
     /// Starts all scripted work that is due, and schedules the next poll.
     pub fn poll(&mut self, io: &mut Io) {
         self.run_admins(io);
-        self.measure_new_replicas(io);
         for extension in self.extensions() {
             extension.poll(self, io);
         }

@@ -82,11 +82,9 @@ impl ShardedStore {
         self.schedule(io, SPACE_INTERVAL, Self::measure_space);
     }
 
-    /// Tells the replicas that have just started of their space, as a real node does at once.
-    pub(super) fn measure_new_replicas(&mut self, io: &mut Io) {
-        let untold = self.memory.replicas.iter().filter(|(_, measured)| !measured.is_told);
-        let nodes: Vec<NodeId> = untold.map(|(node, _)| *node).collect();
-        for node in nodes {
+    /// Tells a replica that has just started of its space. A real node does so at once, before it can lead.
+    pub(super) fn measure_new_replica(&mut self, io: &mut Io, node: NodeId) {
+        if self.memory.replicas.get(&node).is_some_and(|measured| !measured.is_told) {
             self.tell_space(io, node);
         }
     }

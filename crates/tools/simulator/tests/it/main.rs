@@ -244,6 +244,22 @@ fn restart_during_pause_delivers_wake_first() {
     World::new(system, &nodes, plan).run(Duration::from_secs(5)).expect("a correct counter passes");
 }
 
+/// A system that took a running node for paused would hold back that node's timers.
+#[test]
+fn hosts_know_that_a_restart_ends_a_pause() {
+    let node = NodeId(1);
+    let at = |ms| Time::ZERO.plus(Duration::from_millis(ms));
+    let mut plan = FaultPlan::fault_free(7, Duration::from_secs(2));
+    plan.faults =
+        [100, 300].map(|ms| (at(ms), Fault::Pause(node, Duration::from_millis(50)))).into();
+    let mut hosts = simulator::Hosts::new(&plan);
+    assert!(hosts.remaining_pause(node, at(130)).is_some());
+
+    hosts.end_pause(node, at(120));
+    assert_eq!(hosts.remaining_pause(node, at(130)), None);
+    assert_eq!(hosts.remaining_pause(node, at(330)), Some(Duration::from_millis(20)));
+}
+
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 
