@@ -198,10 +198,10 @@ impl Migrator {
 
             // The space may be lacking only because an earlier pull has reserved it for this shard.
             (RoomStep::CheckFrozen(_), _) if !pull.is_installing => {
-                self.check_reserved(source, 0, requests)
+                self.check_reserved(source, 0, requests);
             }
             (RoomStep::AskForRest(needed), _) if !pull.is_installing => {
-                self.check_reserved(source, needed, requests)
+                self.check_reserved(source, needed, requests);
             }
             (
                 RoomStep::CheckReserved { needed },
