@@ -17,6 +17,7 @@ mod programs;
 mod restore;
 mod serve;
 mod snapshots;
+mod stalls;
 mod status;
 mod store;
 mod wait;

@@ -1,6 +1,6 @@
 //! Measures how long a key was unavailable: from a request until the key was next served.
 
-use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, fmt, ops::Range, time::Duration};
 
 use history_checker::{Invocation, Operation, ReturnValue};
 
@@ -21,10 +21,12 @@ impl Accesses {
         requests.push(get.completed(period.end, ReturnValue::Done));
     }
 
-    /// Returns the longest outage of any key. The time within the `excused` periods does not count.
-    pub(crate) fn longest_outage(&self, excused: &[Range<u64>]) -> Outage {
+    /// Returns the longest outage of each key, the longest of all first. The time within the `excused`
+    /// periods does not count.
+    pub(crate) fn outages(&self, excused: &[Range<u64>]) -> Vec<Outage> {
+        let excused = merged(excused);
         let outages = self.0.iter().map(|((release, key), requests)| {
-            let length = |requests| process_cluster::longest_outage(requests, u64::MAX, excused);
+            let length = |requests| process_cluster::longest_outage(requests, u64::MAX, &excused);
             let slowest = requests.chunks(1).max_by_key(|request| length(request));
             Outage {
                 length: length(requests),
@@ -33,8 +35,39 @@ impl Accesses {
                 start: Duration::from_nanos(slowest.map_or(0, |request| request[0].call_time)),
             }
         });
-        outages.max_by_key(|outage| outage.length).expect("the clients have done some work")
+
+        let mut outages: Vec<_> = outages.collect();
+        outages.sort_by_key(|outage| Reverse(outage.length));
+        outages
     }
+}
+
+/// Returns periods that cover the same time, and do not overlap.
+fn merged(periods: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut sorted = periods.to_vec();
+    sorted.sort_by_key(|period| period.start);
+
+    let mut merged = Vec::<Range<u64>>::new();
+    for period in sorted {
+        match merged.last_mut() {
+            Some(last) if period.start <= last.end => last.end = last.end.max(period.end),
+            _ => merged.push(period),
+        }
+    }
+    merged
+}
+
+/// Describes periods, such as `17.2 to 17.8 s, 40.1 to 40.5 s`.
+pub(crate) fn describe_periods(periods: &[Range<u64>]) -> String {
+    if periods.is_empty() {
+        return "none".to_owned();
+    }
+
+    let seconds = |nanos| Duration::from_nanos(nanos).as_secs_f64();
+    let describe = |period: &Range<u64>| {
+        format!("{:.1} to {:.1} s", seconds(period.start), seconds(period.end))
+    };
+    periods.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 /// A time for which the clients of a release have waited for a key.
@@ -65,9 +98,18 @@ mod tests {
         let mut accesses = Accesses::default();
         accesses.record(Release::Old, b"k", SECOND..6 * SECOND);
         accesses.record(Release::New, b"k", SECOND..2 * SECOND);
-        assert_eq!(accesses.longest_outage(&[]).to_string(), "5000 ms (k, old clients, at 1.0 s)");
+        assert_eq!(accesses.outages(&[])[0].to_string(), "5000 ms (k, old clients, at 1.0 s)");
 
         let kills = [0..2 * SECOND, 5 * SECOND..9 * SECOND];
-        assert_eq!(accesses.longest_outage(&kills).length, Duration::from_secs(3));
+        assert_eq!(accesses.outages(&kills)[0].length, Duration::from_secs(3));
+    }
+
+    #[test]
+    fn stall_during_a_kill_is_excused_once() {
+        let mut accesses = Accesses::default();
+        accesses.record(Release::Old, b"k", 0..9 * SECOND);
+
+        let periods = [3..6, 1..4, 4..5].map(|period| period.start * SECOND..period.end * SECOND);
+        assert_eq!(accesses.outages(&periods)[0].length, Duration::from_secs(4));
     }
 }

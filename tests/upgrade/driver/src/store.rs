@@ -9,16 +9,21 @@ use protocol::{Gid, NodeId};
 use crate::{
     nodes::Nodes,
     operator::Operator,
+    outages::describe_periods,
     programs::{
         EXIT_ENVIRONMENT, Programs,
         Release::{self, New, Old},
     },
+    stalls::StallProbe,
     wait::{Poll, block_on, log},
     workload::Workload,
 };
 
-/// The longest time for which a key may be unavailable, except between a kill and the next election.
+/// The longest time for which a key may be unavailable, except between a kill and the next election, and
+/// while the machine [stands still](crate::stalls).
 const MAX_OUTAGE: Duration = Duration::from_secs(2);
+/// The most keys that a failure names. It matters whether a lock has held up a few, or all have waited.
+const MAX_SHOWN_OUTAGES: usize = 12;
 
 pub(crate) fn run(programs: &Programs, dir: &Path) -> Result<Vec<String>> {
     let versions = format!("{} to {}", programs.version(Old)?, programs.version(New)?);
@@ -39,13 +44,14 @@ fn upgrade_and_check(operator: Operator<'_>, dir: &Path) -> Result<Vec<String>> 
         nodes.try_into().ok().context(format!("set {gid} does not have three nodes"))
     };
     let mut scenario = Scenario { first_set: set(1)?, second_set: set(2)?, operator };
+    let probe = StallProbe::start(dir)?;
 
     scenario.phase("all nodes run the old release", |this| this.before_upgrade(dir))?;
     let spare = scenario.phase("upgrading each node", Scenario::upgrade_each_node)?;
     scenario.phase("taking a node back", |this| this.take_one_back(spare))?;
     scenario.phase("upgrading it again", Scenario::upgrade_again)?;
     scenario.phase("turning the new version on", Scenario::switch)?;
-    scenario.check()
+    scenario.check(probe)
 }
 
 struct Scenario<'a> {
@@ -182,16 +188,23 @@ impl Scenario<'_> {
     }
 
     /// Stops the clients, checks what they have seen, and returns the summary.
-    fn check(self) -> Result<Vec<String>> {
+    fn check(self, probe: StallProbe) -> Result<Vec<String>> {
         let Operator { nodes, workload, kills, stops, followers, snapshots, .. } = self.operator;
         log("stopping the clients, and checking");
         let report = workload.stop_and_check()?;
 
-        let outage = report.accesses.longest_outage(&kills);
-        let with_kills = report.accesses.longest_outage(&[]);
+        let stalls = probe.finish()?;
+        let outages = report.accesses.outages(&[&kills[..], &stalls].concat());
+        let longest = &outages[0];
+        let with_kills = &report.accesses.outages(&[])[0];
+        let shown = outages.iter().take(MAX_SHOWN_OUTAGES).map(|outage| format!("\n    {outage}"));
         ensure!(
-            outage.length <= MAX_OUTAGE,
-            "outside the kills, a key was unavailable for {outage}"
+            longest.length <= MAX_OUTAGE,
+            "a key was unavailable for more than {MAX_OUTAGE:?}, outside the kills ({}) and the stalls of \
+             the machine ({}); the longest waits:{}",
+            describe_periods(&kills),
+            describe_periods(&stalls),
+            shown.collect::<String>()
         );
 
         block_on(async {
@@ -213,7 +226,8 @@ impl Scenario<'_> {
                 "snapshots     {} from old to new, {} from new to old; all replicas are equal",
                 snapshots[&New], snapshots[&Old]
             ),
-            format!("longest gap   {outage} outside the kills"),
+            format!("stalls        of the machine: {}", describe_periods(&stalls)),
+            format!("longest gap   {longest} outside the kills and stalls"),
             format!("              {with_kills} with them"),
         ];
         summary.extend(report.summary);
